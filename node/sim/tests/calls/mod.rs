@@ -28,7 +28,7 @@ mod scaling;
 mod server_keys;
 mod session_headers;
 mod session_names;
-mod session_tokens;
+pub mod session_tokens;
 mod sessions;
 mod sharing;
 mod stalls;

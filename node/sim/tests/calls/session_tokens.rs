@@ -17,7 +17,12 @@ async fn request(fixture: &Fixture, minter: &Function, body: &Value) -> Reply {
 }
 
 /// The function, called with a new token. `more` has further fields of the request.
-async fn mint(fixture: &Fixture, minter: &Function, subject: &str, mut more: Value) -> Function {
+pub async fn mint(
+    fixture: &Fixture,
+    minter: &Function,
+    subject: &str,
+    mut more: Value,
+) -> Function {
     more["function"] = minter.function.as_str().into();
     more["subject"] = subject.into();
     with_credential(

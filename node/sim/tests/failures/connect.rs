@@ -1,5 +1,6 @@
 //! Tests that a client without metadata keeps its session through `pontoon connect`, while nodes fail (C-LOC).
 
+use crate::calls::session_tokens::mint;
 use crate::calls::support::{Fixture, NO_SESSION, ONE_NODE};
 use clap::Parser;
 use pontoon_sim::{Client, Connection, ECHO, Exit, Function, Process, millis, run, secs};
@@ -315,6 +316,38 @@ fn c_loc_2_another_users_key_ends_a_private_session_only_after_the_window() {
         use_key(&other, 120).await;
         assert!(!local.add(1).await.is_ok());
         assert_eq!(local.add(1).await.sum(), 1);
+    });
+}
+
+#[test]
+fn c_loc_2_token_for_a_name_keeps_its_session_beside_a_stateless_version() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (old, _sidecar) = fixture.serve("sums", &["--slots", "1"]).await;
+        let minter = fixture.with_key(&old, &["--may-mint"]).await;
+        let token = mint(
+            &fixture,
+            &minter,
+            "ada",
+            serde_json::json!({"name": "room"}),
+        )
+        .await;
+        let first = Local::start(&fixture, &token, "ada", &[]).await;
+        assert_eq!(first.add(40).await.sum(), 40);
+        let new = old.add_version(&fixture.cluster, &["--stateless"]).await;
+        let _stateless = fixture.attach(&new, "new").await;
+        let second = Local::start(&fixture, &token, "ada-laptop", &[]).await;
+        assert!(
+            !second.process.log().contains("stateless"),
+            "{}",
+            second.process.log()
+        );
+        // A rival would take the slot of a session that is no longer resumed.
+        let rival = fixture.client.connect(&fixture.nodes[0]).await;
+        let _waiting = rival.start(ECHO, &old.headers(&[]));
+        sim.advance(secs(120)).await;
+        assert_eq!(first.add(1).await.sum(), 41);
+        assert_eq!(second.add(1).await.sum(), 42);
     });
 }
 

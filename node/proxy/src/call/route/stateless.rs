@@ -34,6 +34,7 @@ impl<J: SessionService> Lookup<'_, J> {
         }
         let has_session = wants_session && !headers.contains_key(SESSION_OPTIONAL)
             || self.head.session != Wanted::Any
+            || self.caller.granted_session().is_some()
             || !matches!(self.connection.pinned(&self.key), Pinned::No);
         let random = u64::from_le_bytes(random::bytes());
         match route::draw(&catalog, self.key.function, versions, random) {
