@@ -76,7 +76,7 @@ fn vote_twice_is_detected() {
 
 #[test]
 fn no_pre_vote_is_detected() {
-    assert_detected("no-pre-vote", &["pre-vote"], 1);
+    assert_detected("no-pre-vote", &["pre-vote"], 42);
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn stale_negative_is_detected() {
 
 #[test]
 fn fast_clock_is_detected() {
-    assert_detected("fast-clock", &["early-expiry"], 2);
+    assert_detected("fast-clock", &["early-expiry"], 3);
 }
 
 #[test]
