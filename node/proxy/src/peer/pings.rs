@@ -236,6 +236,7 @@ pub(super) fn start(peers: &Peers) {
             let known = peers.known();
             peers.0.pings.table().retain(|node, _| known.contains(node));
             peers.0.workers.retain(&known);
+            peers.0.usage.retain(|node| known.contains(node));
             let failures = join_all(known.into_iter().map(|node| {
                 let peers = &peers;
                 async move {

@@ -251,6 +251,13 @@ impl Usage {
         }
     }
 
+    /// Forgets the reports of removed nodes, which no ping would replace.
+    pub(super) fn retain(&self, is_member: impl Fn(&NodeId) -> bool) {
+        let mut state = self.lock();
+        state.others.retain(|node, _| is_member(node));
+        state.waits_elsewhere.retain(|node, _| is_member(node));
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock()
     }
@@ -295,5 +302,24 @@ mod tests {
         assert_eq!(begun.into_iter().collect::<Vec<_>>(), [(tenant, 1)]);
         here.hear(NodeId(2), Vec::new());
         assert_eq!(here.total(tenant), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn removed_node_leaves_no_calls_and_no_waits() {
+        let [here, there] = [(); 2].map(|()| Usage::default());
+        let user = [1; 16];
+        let _call = there.count([Some(Counted::User(user)), None, None]);
+        there.set_wait(user, Some(clock::now()));
+        for node in [2, 3] {
+            here.hear(NodeId(node), there.own());
+        }
+        here.retain(|node| *node == NodeId(3));
+        assert_eq!(
+            (
+                here.elsewhere(Counted::User(user)),
+                here.waits_elsewhere(user).len()
+            ),
+            (1, 1)
+        );
     }
 }
