@@ -401,7 +401,12 @@ impl Analysis<'_> {
                         || self.may_have_failed_at_any_node(worker, client.model, at)
                 })
             };
-            if wait.end - wait.start < secs(5) || samples(wait.clone()).any(has_failures) {
+            // Nodes may judge a failed worker differently, but that explains no wait for a user's limit.
+            let is_limited =
+                matches!(&call.outcome, Outcome::TimedOut(reason) if reason == "per-user limit");
+            if wait.end - wait.start < secs(5)
+                || !is_limited && samples(wait.clone()).any(has_failures)
+            {
                 return None;
             }
             let served = self.calls().filter(|(other, _)| {
@@ -421,10 +426,7 @@ impl Analysis<'_> {
             (0..self.plan.users.len()).find_map(|user| {
                 // Other users may overtake a call that waits for its own user's limit.
                 let (competes, most) = match self.plan.per_user {
-                    Some(limit) => (
-                        user == client.user && self.plan.kind != Kind::Sessions,
-                        10 * limit,
-                    ),
+                    Some(limit) => (user == client.user, 10 * limit),
                     None => (user != client.user, 3 * slots),
                 };
                 let later = served
