@@ -3,6 +3,7 @@
 use super::Balancer;
 use super::assignment::need;
 use crate::admission::{self, CallRequest};
+use crate::peer::user_key;
 use pontoon_net::clock;
 use pontoon_proto::id::VersionId;
 use pontoon_raft::directory::Directory;
@@ -111,7 +112,10 @@ impl Balancer {
                 session.waiting().is_none() && !state.yields_to_its_user(session)
             };
             is_limited = catalog.per_user(id).is_some_and(|limit| {
-                admission::sessions_of_user(cluster, request, id, is_held) >= limit
+                // Beside a free slot, the user is below the limit only for a moment, or another node has the turn.
+                let user = user_key(id, (request.tenant, request.owner));
+                workers.contains(&(true, true)) && self.0.limiter.usage.wait_here(user).is_some()
+                    || admission::sessions_of_user(cluster, request, id, is_held) >= limit
             });
         }
         if workers.is_empty() {

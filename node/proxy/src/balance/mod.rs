@@ -24,7 +24,7 @@ pub(crate) use choice::Preference;
 pub(crate) use conversations::{Conversation, LaterTurn};
 
 use crate::admission::Limiter;
-use crate::peer::{Counted, CountedCall, Peers};
+use crate::peer::{Counted, CountedCall, Peers, user_key};
 use crate::tunnel::WorkerRef;
 use crate::upstream::{StatelessWorker, Upstream};
 use parking_lot::Mutex;
@@ -216,7 +216,9 @@ impl Balancer {
         pool.models = catalog.models(version.id).cloned();
         pool.ejects = catalog.ejects(version.id);
         let exchange = |user, waits_since| {
-            version.usage.set_wait(version.key(user), waits_since);
+            version
+                .usage
+                .set_wait(user_key(version.id, user), waits_since);
             version.elsewhere(user)
         };
         pool.refresh_shares(exchange, clock::now());

@@ -1,16 +1,12 @@
 //! Counts each user's calls in flight, to enforce the per-user limit of a stateless version (C-QUE-2). Calls at this node count
 //! exactly, those at others as last reported.
 //!
-//! A node whose calls fill a user's limit would keep it forever. So nodes report how long the user has waited for the limit, and each
-//! leaves one slot to every node at which that is longer (C-SCH-4).
+//! Nodes report how long a user has waited for the limit, so that they take turns ([`slots_left`]).
 
 use super::queue::User;
+use crate::peer::slots_left;
 use std::collections::BTreeMap;
-use std::time::Duration;
 use tokio::time::Instant;
-
-/// The wait from which other nodes leave a slot. A handover takes up to a second, in which the slot is idle.
-const TURN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Shares {
@@ -38,10 +34,7 @@ struct Held {
 
 impl Held {
     fn set_elsewhere(&mut self, elsewhere: &Elsewhere, now: Instant) {
-        let is_ahead = |since: &&Instant| {
-            **since + TURN <= now && self.waits_since.is_none_or(|own| **since < own)
-        };
-        let ahead = elsewhere.waits.iter().filter(is_ahead).count();
+        let ahead = slots_left(&elsewhere.waits, self.waits_since, now);
         self.elsewhere = elsewhere.calls.saturating_add(ahead as u32);
     }
 }

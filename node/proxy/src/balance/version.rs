@@ -8,7 +8,7 @@ use super::rank::mix;
 use super::shares::Elsewhere;
 use super::worker::Credit;
 use crate::health::VersionHealth;
-use crate::peer::{Counted, CountedCall, Usage};
+use crate::peer::{Counted, CountedCall, Usage, user_key};
 use crate::tunnel::{CallKind, Tunnel, TunnelError, WorkerStream};
 use crate::upstream::{Reuse, StatelessWorker};
 use parking_lot::{Mutex, MutexGuard};
@@ -186,7 +186,7 @@ impl Version {
         link.notify(false);
         let counted = credit.user.map(|user| {
             self.usage
-                .count([Some(Counted::User(self.key(user))), None, None])
+                .count([Some(Counted::User(user_key(self.id, user))), None, None])
         });
         Some(Slot {
             version: Arc::clone(self),
@@ -199,16 +199,11 @@ impl Version {
 
     /// A user's calls and waits at other nodes.
     pub(super) fn elsewhere(&self, user: User) -> Elsewhere {
-        let key = self.key(user);
+        let key = user_key(self.id, user);
         Elsewhere {
             calls: u32::try_from(self.usage.elsewhere(Counted::User(key))).unwrap_or(u32::MAX),
             waits: self.usage.waits_elsewhere(key),
         }
-    }
-
-    /// The usage key of a user. Owners are hashes and the ids are random, so no user can choose the key of another.
-    pub(super) fn key(&self, (tenant, owner): User) -> [u8; 16] {
-        (self.id.0.as_u128() ^ tenant.0.as_u128() ^ u128::from_be_bytes(owner.0)).to_be_bytes()
     }
 }
 

@@ -7,6 +7,7 @@ use pontoon_net::clock;
 use pontoon_proto::id::{NodeId, TenantId, VersionId, WorkerId};
 use pontoon_proto::peer::{CallCount, call_count::Of};
 use pontoon_raft::catalog::command::Limited;
+use pontoon_raft::directory::command::Owner;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,21 @@ use tokio::time::Instant;
 
 /// How long a counter without calls is kept, because other nodes compute deltas of its `begun`.
 const KEPT_FOR: Duration = Duration::from_secs(60);
+
+/// The wait for a per-user limit from which other nodes leave a slot. A handover takes up to a second, in which the slot is idle.
+const TURN: Duration = Duration::from_secs(2);
+
+/// The key of a user of a version. Owners are hashes and the ids are random, so no user can choose the key of another.
+pub(crate) fn user_key(version: VersionId, (tenant, owner): (TenantId, Owner)) -> [u8; 16] {
+    (version.0.as_u128() ^ tenant.0.as_u128() ^ u128::from_be_bytes(owner.0)).to_be_bytes()
+}
+
+/// The slots of a per-user limit that this node leaves to others: one to each at which the user has waited longer (C-SCH-4).
+/// Otherwise a node whose calls fill the limit would keep it forever.
+pub(crate) fn slots_left(elsewhere: &[Instant], here: Option<Instant>, now: Instant) -> usize {
+    let is_ahead = |since: &&Instant| **since + TURN <= now && here.is_none_or(|own| **since < own);
+    elsewhere.iter().filter(is_ahead).count()
+}
 
 /// The key of a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -133,6 +149,11 @@ impl Usage {
             Some(since) => waits.insert(user, since),
             None => waits.remove(&user),
         };
+    }
+
+    /// The time that [`Self::set_wait`] has set.
+    pub(crate) fn wait_here(&self, user: [u8; 16]) -> Option<Instant> {
+        self.lock().waits.get(&user).copied()
     }
 
     /// Those times at the other nodes.

@@ -459,6 +459,11 @@ impl Sessions {
         if proposed.is_ok() {
             leave_batch.told();
         }
+        if let Some((claim, proposed)) = claim.as_ref().zip(proposed.as_ref().ok())
+            && matches!(proposed.reply, Reply::Bound(_) | Reply::Queued)
+        {
+            claim.accept();
+        }
         drop((leave_batch, claim));
         let binding = match proposed {
             Ok(proposed) => match proposed.reply {

@@ -50,6 +50,48 @@ fn c_que_1_another_user_overtakes_a_flood_at_any_node() {
 }
 
 #[test]
+fn c_sch_4_nodes_take_turns_at_a_users_limit() {
+    for kind in BOTH_KINDS {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
+            let policy = ["--slots", "8", "--per-user", "1", kind];
+            let (function, [_sidecar]) = fixture.pool::<1>(&policy).await;
+            let calls = async {
+                for node in [1, 2, 1, 2] {
+                    let reply = fixture.post(node, &function.headers(&[])).await;
+                    assert!(
+                        reply.status == 200 && reply.elapsed < secs(5),
+                        "{kind} {node} {reply:?}"
+                    );
+                }
+            };
+            during_flood(&fixture, &function, calls).await;
+        });
+    }
+}
+
+#[test]
+fn c_sch_4_wait_at_one_versions_limit_does_not_block_another_version() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
+        let policy = ["--slots", "2", "--per-user", "1"];
+        let (old, [sidecar]) = fixture.pool::<1>(&policy).await;
+        let new = old.add_version(&fixture.cluster, &policy).await;
+        let _other = fixture.attach(&new, "new").await;
+        let _held = fixture.hold(0, &old, &sidecar.worker).await;
+        let pinned = old.headers(&[]);
+        let unpinned = async {
+            sim.advance(secs(5)).await;
+            fixture.post(2, &pinned[..2]).await
+        };
+        tokio::select! {
+            reply = fixture.post(1, &pinned) => panic!("it did not wait: {reply:?}"),
+            reply = unpinned => assert!(reply.status == 200 && reply.elapsed < secs(1), "{reply:?}"),
+        }
+    });
+}
+
+#[test]
 fn c_que_3_user_without_a_slot_is_not_told_of_its_limit() {
     for kind in BOTH_KINDS {
         run(async |sim| {
@@ -58,8 +100,12 @@ fn c_que_3_user_without_a_slot_is_not_told_of_its_limit() {
             let (function, [sidecar]) = fixture.pool::<1>(&policy).await;
             let colleague = fixture.with_key(&function, &["--subject", "bob"]).await;
             let _held = fixture.hold(0, &function, &sidecar.worker).await;
-            let reply = fixture.post(0, &colleague.headers(&[])).await;
-            assert_reason(&reply, "all slots busy");
+            let headers = colleague.headers(&[]);
+            let (first, _second) = tokio::join!(fixture.post(0, &headers), async {
+                sim.advance(secs(1)).await;
+                fixture.post(0, &headers).await
+            });
+            assert_reason(&first, "all slots busy");
         });
     }
 }

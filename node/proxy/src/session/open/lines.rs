@@ -2,12 +2,13 @@
 //! slots.
 //!
 //! Each version has a [`Queue`], as for stateless calls. While that is not empty, a task serves it whenever a directory has changed.
+//! It also reports which users wait for their limit, so that the nodes take turns ([`crate::peer::slots_left`]).
 
 use super::Sessions;
 use super::placement::{Claimed, Placement};
 use crate::admission::CallRequest;
 use crate::balance::queue::{Place, Queue, User, decrement};
-use crate::peer::Counted;
+use crate::peer::{Counted, user_key};
 use crate::tunnel::CallKind;
 use futures::StreamExt as _;
 use parking_lot::Mutex;
@@ -15,7 +16,7 @@ use pontoon_net::clock;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::VersionId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -36,6 +37,16 @@ struct Waiting {
     queue: Queue<(CallRequest, TurnSender)>,
     /// The number of each user's [`Claim`]s.
     claims: BTreeMap<User, usize>,
+    /// When a directory last accepted an open of each user that waits.
+    accepted: BTreeMap<User, Instant>,
+    /// The [`user_key`] of each wait that is reported to the other nodes.
+    reported: BTreeSet<[u8; 16]>,
+}
+
+impl Waiting {
+    fn is_empty(&self) -> bool {
+        self.queue.len() == 0 && self.claims.is_empty() && self.reported.is_empty()
+    }
 }
 
 type TurnSender = oneshot::Sender<Result<Turn, Fault>>;
@@ -50,6 +61,15 @@ pub(super) enum Turn {
 
 /// Counts an open that has had its turn, and that the replicas don't show yet.
 pub(super) struct Claim(Sessions, VersionId, User);
+
+impl Claim {
+    /// Records that the directory has accepted the open. An open that loses to another node's has not had its user's turn.
+    pub(super) fn accept(&self) {
+        if let Some(waiting) = self.0.0.lines.0.lock().get_mut(&self.1) {
+            waiting.accepted.insert(self.2, clock::now());
+        }
+    }
+}
 
 impl Drop for Claim {
     fn drop(&mut self) {
@@ -90,10 +110,7 @@ impl Sessions {
         let _in_queue = self.enqueue(version, request, sender)?;
         self.serve_lines(version);
         // More workers would not help an open that waits for its user's limit.
-        let is_limited = !self
-            .sites(request)
-            .iter()
-            .any(|site| self.is_within_user_limit(request, site, 0));
+        let is_limited = self.is_at_user_limit(request, 0);
         let _counted = self.0.limiter.usage.count([
             (!is_limited).then_some(Counted::Waiting(version)),
             None,
@@ -110,6 +127,52 @@ impl Sessions {
                 Err(_elapsed) => check.ok_or(Fault::NoWorkerInTime)?,
             };
         }
+    }
+
+    fn is_at_user_limit(&self, request: &CallRequest, claimed: usize) -> bool {
+        let sites = self.sites(request);
+        !sites.is_empty()
+            && !sites
+                .iter()
+                .any(|site| self.is_within_user_limit(request, site, claimed))
+    }
+
+    /// Reports since when users have waited for their limit. One that waits for a worker has no use for another node's slot.
+    fn report_waits(&self, waiting: &mut Waiting) {
+        let Waiting {
+            queue,
+            claims,
+            accepted,
+            reported,
+        } = waiting;
+        // A replica without a quorum may count sessions that have ended, so this node could not use a slot either.
+        let regions = self.0.cluster.regions();
+        let is_current = regions.iter().all(|(_, group)| group.connected());
+        let mut waits = BTreeMap::new();
+        for (user, line, _) in queue.in_turn().filter(|_| is_current) {
+            let claimed = claims.get(&user).copied().unwrap_or(0);
+            let oldest = line
+                .values()
+                .map(|call| &call.item.0)
+                .min_by_key(|request| request.began);
+            if let Some(oldest) = oldest.filter(|oldest| self.is_at_user_limit(oldest, claimed)) {
+                let since = accepted
+                    .get(&user)
+                    .map_or(oldest.began, |at| oldest.began.max(*at));
+                waits.extend(
+                    oldest
+                        .versions
+                        .iter()
+                        .map(|version| (user_key(version.id, user), since)),
+                );
+            }
+        }
+        reported.extend(waits.keys());
+        reported.retain(|key| {
+            self.0.limiter.usage.set_wait(*key, waits.get(key).copied());
+            waits.contains_key(key)
+        });
+        accepted.retain(|user, _| queue.len_of(*user) > 0 || claims.contains_key(user));
     }
 
     fn enqueue(
@@ -148,10 +211,11 @@ impl Sessions {
             self.serve_lines(version);
             {
                 let mut lines = self.0.lines.0.lock();
-                if lines
-                    .get(&version)
-                    .is_none_or(|waiting| waiting.queue.len() == 0 && waiting.claims.is_empty())
-                {
+                let Some(waiting) = lines.get_mut(&version) else {
+                    return;
+                };
+                self.report_waits(waiting);
+                if waiting.is_empty() {
                     lines.remove(&version);
                     return;
                 }
@@ -171,7 +235,7 @@ impl Sessions {
 
     fn next_turn(&self, version: VersionId) -> Option<(TurnSender, Result<Turn, Fault>)> {
         let mut lines = self.0.lines.0.lock();
-        let Waiting { queue, claims } = lines.get_mut(&version)?;
+        let Waiting { queue, claims, .. } = lines.get_mut(&version)?;
         let by_all = claims.values().sum();
         let (place, placement) = queue.in_turn().find_map(|(user, line, _)| {
             let mut shared = line.values().filter(|call| call.item.0.is_shared());

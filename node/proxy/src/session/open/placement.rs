@@ -10,6 +10,7 @@ use crate::admission::route::{self, Candidate};
 use crate::admission::{self, CallRequest};
 use crate::balance::rank::{Offer, Rank, Rivals, Tier, rank};
 use crate::health::{HealthState, HealthStates};
+use crate::peer::{slots_left, user_key};
 use crate::tunnel::CallKind;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
@@ -262,7 +263,7 @@ impl Sessions {
         Some(limit.saturating_sub(elsewhere))
     }
 
-    /// Whether the per-user limit allows one more session at a site.
+    /// Whether the per-user limit allows one more session at a site, besides those that are left to other nodes.
     pub(super) fn is_within_user_limit(
         &self,
         request: &CallRequest,
@@ -277,7 +278,14 @@ impl Sessions {
                         .slots_of_user(version, request.tenant, request.owner, |session| {
                             !site.state.yields_to_its_user(session)
                         });
-                held as usize + claimed < limit as usize
+                let usage = &self.0.limiter.usage;
+                let user = user_key(version, (request.tenant, request.owner));
+                let left = slots_left(
+                    &usage.waits_elsewhere(user),
+                    usage.wait_here(user),
+                    clock::now(),
+                );
+                held as usize + claimed + left < limit as usize
             })
     }
 
