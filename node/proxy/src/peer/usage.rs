@@ -24,11 +24,18 @@ pub(crate) fn user_key(version: VersionId, (tenant, owner): (TenantId, Owner)) -
     (version.0.as_u128() ^ tenant.0.as_u128() ^ u128::from_be_bytes(owner.0)).to_be_bytes()
 }
 
-/// The slots of a per-user limit that this node leaves to others: one to each at which the user has waited longer (C-SCH-4).
-/// Otherwise a node whose calls fill the limit would keep it forever.
+/// The slots of a per-user limit that this node leaves to those at which the user has waited longer (C-SCH-4). Otherwise a node
+/// whose calls fill the limit would keep it forever. Each gets one slot per [`TURN`] of its wait, because several nodes may take
+/// the remaining slot at the same time.
 pub(crate) fn slots_left(elsewhere: &[Instant], here: Option<Instant>, now: Instant) -> usize {
-    let is_ahead = |since: &&Instant| **since + TURN <= now && here.is_none_or(|own| **since < own);
-    elsewhere.iter().filter(is_ahead).count()
+    let ahead = elsewhere
+        .iter()
+        .filter(|since| here.is_none_or(|own| **since < own));
+    ahead
+        .map(|since| {
+            (now.saturating_duration_since(*since).as_millis() / TURN.as_millis()) as usize
+        })
+        .sum()
 }
 
 /// The key of a counter.
@@ -323,6 +330,14 @@ mod tests {
         assert_eq!(begun.into_iter().collect::<Vec<_>>(), [(tenant, 1)]);
         here.hear(NodeId(2), Vec::new());
         assert_eq!(here.total(tenant), 1);
+    }
+
+    #[test]
+    fn c_sch_4_longer_wait_elsewhere_is_left_more_slots() {
+        let at = |second| clock::now() + Duration::from_secs(second);
+        let (older, own, newer, now) = (at(0), at(3), at(4), at(7));
+        assert_eq!(slots_left(&[older, newer], Some(own), now), 3);
+        assert_eq!(slots_left(&[newer, now], None, now), 1);
     }
 
     #[tokio::test(start_paused = true)]
