@@ -335,7 +335,7 @@ mod tests {
     #[test]
     fn c_sch_4_longer_wait_elsewhere_is_left_more_slots() {
         let at = |second| clock::now() + Duration::from_secs(second);
-        let (older, own, newer, now) = (at(0), at(3), at(4), at(7));
+        let [older, own, newer, now] = [0, 3, 4, 7].map(at);
         assert_eq!(slots_left(&[older, newer], Some(own), now), 3);
         assert_eq!(slots_left(&[newer, now], None, now), 1);
     }

@@ -8,13 +8,14 @@ use pontoon_sim::{Cluster, Condition, Function, Sidecar, Worker, millis, run, se
 /// Runs `other` one second into a flood of calls of 500 ms at one node.
 async fn during_flood<T>(
     fixture: &Fixture,
+    node: usize,
     function: &Function,
     other: impl Future<Output = T>,
 ) -> T {
     let headers = function.headers(&[("x-delay-ms", "500")]);
     tokio::select! {
         biased;
-        _ = join_all((0..100).map(|_| fixture.post(0, &headers))) => panic!("the flood has ended first"),
+        _ = join_all((0..100).map(|_| fixture.post(node, &headers))) => panic!("the flood has ended first"),
         result = async { fixture.sim.advance(secs(1)).await; other.await } => result,
     }
 }
@@ -44,20 +45,24 @@ fn c_que_1_another_user_overtakes_a_flood_at_any_node() {
                     );
                 }
             };
-            during_flood(&fixture, &function, calls).await;
+            during_flood(&fixture, 0, &function, calls).await;
         });
     }
 }
 
 #[test]
 fn c_sch_4_nodes_take_turns_at_a_users_limit() {
-    for kind in BOTH_KINDS {
+    // The directory's leader learns first that a session has ended, so each node gets the flood once.
+    for (kind, flooded) in BOTH_KINDS
+        .into_iter()
+        .flat_map(|kind| [0, 1, 2].map(|node| (kind, node)))
+    {
         run(async |sim| {
             let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
             let policy = ["--slots", "8", "--per-user", "1", kind];
             let (function, [_sidecar]) = fixture.pool::<1>(&policy).await;
             let calls = async {
-                for node in [1, 2, 1, 2] {
+                for node in [1, 2, 1, 2].map(|step| (flooded + step) % 3) {
                     let reply = fixture.post(node, &function.headers(&[])).await;
                     assert!(
                         reply.status == 200 && reply.elapsed < secs(5),
@@ -65,7 +70,7 @@ fn c_sch_4_nodes_take_turns_at_a_users_limit() {
                     );
                 }
             };
-            during_flood(&fixture, &function, calls).await;
+            during_flood(&fixture, flooded, &function, calls).await;
         });
     }
 }
