@@ -1,10 +1,10 @@
 //! Counts each user's calls in flight, to enforce the per-user limit of a stateless version (C-QUE-2). Calls at this node count
 //! exactly, those at others as last reported.
 //!
-//! Nodes report how long a user has waited for the limit, so that they take turns ([`slots_left`]).
+//! Nodes report how long a user has waited for the limit, so that they take turns ([`slots_ceded`]).
 
 use super::queue::User;
-use crate::peer::slots_left;
+use crate::peer::slots_ceded;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
@@ -34,7 +34,7 @@ struct Held {
 
 impl Held {
     fn set_elsewhere(&mut self, elsewhere: &Elsewhere, now: Instant) {
-        let ahead = slots_left(&elsewhere.waits, self.waits_since, now);
+        let ahead = slots_ceded(&elsewhere.waits, self.waits_since, now);
         self.elsewhere = elsewhere.calls.saturating_add(ahead as u32);
     }
 }

@@ -76,7 +76,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 pub use usage::{Counted, CountedCall, Usage};
-pub(crate) use usage::{slots_left, user_key};
+pub(crate) use usage::{slots_ceded, user_key};
 
 /// The maximum size of a message between nodes.
 ///

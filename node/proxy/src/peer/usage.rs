@@ -27,7 +27,7 @@ pub(crate) fn user_key(version: VersionId, (tenant, owner): (TenantId, Owner)) -
 /// The slots of a per-user limit that this node leaves to those at which the user has waited longer (C-SCH-4). Otherwise a node
 /// whose calls fill the limit would keep it forever. Each gets one slot per [`TURN`] of its wait, because several nodes may take
 /// the remaining slot at the same time.
-pub(crate) fn slots_left(elsewhere: &[Instant], here: Option<Instant>, now: Instant) -> usize {
+pub(crate) fn slots_ceded(elsewhere: &[Instant], here: Option<Instant>, now: Instant) -> usize {
     let ahead = elsewhere
         .iter()
         .filter(|since| here.is_none_or(|own| **since < own));
@@ -336,8 +336,8 @@ mod tests {
     fn c_sch_4_longer_wait_elsewhere_is_left_more_slots() {
         let at = |second| clock::now() + Duration::from_secs(second);
         let [older, own, newer, now] = [0, 3, 4, 7].map(at);
-        assert_eq!(slots_left(&[older, newer], Some(own), now), 3);
-        assert_eq!(slots_left(&[newer, now], None, now), 1);
+        assert_eq!(slots_ceded(&[older, newer], Some(own), now), 3);
+        assert_eq!(slots_ceded(&[newer, now], None, now), 1);
     }
 
     #[tokio::test(start_paused = true)]

@@ -2,7 +2,7 @@
 //! slots.
 //!
 //! Each version has a [`Queue`], as for stateless calls. While that is not empty, a task serves it whenever a directory has changed.
-//! It also reports which users wait for their limit, so that the nodes take turns ([`crate::peer::slots_left`]).
+//! It also reports which users wait for their limit, so that the nodes take turns ([`crate::peer::slots_ceded`]).
 
 use super::Sessions;
 use super::placement::{Claimed, Placement};

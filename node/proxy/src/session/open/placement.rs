@@ -10,7 +10,7 @@ use crate::admission::route::{self, Candidate};
 use crate::admission::{self, CallRequest};
 use crate::balance::rank::{Offer, Rank, Rivals, Tier, rank};
 use crate::health::{HealthState, HealthStates};
-use crate::peer::{slots_left, user_key};
+use crate::peer::{slots_ceded, user_key};
 use crate::tunnel::CallKind;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
@@ -280,12 +280,12 @@ impl Sessions {
                         });
                 let usage = &self.0.limiter.usage;
                 let user = user_key(version, (request.tenant, request.owner));
-                let left = slots_left(
+                let ceded = slots_ceded(
                     &usage.waits_elsewhere(user),
                     usage.wait_here(user),
                     clock::now(),
                 );
-                held as usize + claimed + left < limit as usize
+                held as usize + claimed + ceded < limit as usize
             })
     }
 
