@@ -30,6 +30,9 @@ struct Held {
     elsewhere: u32,
     /// Since when calls have waited here without one beginning.
     waits_since: Option<Instant>,
+    /// Since when they have waited for the limit. Only this time is reported, because a call that waits for a worker has no use for
+    /// the slots that other nodes cede.
+    limited_since: Option<Instant>,
 }
 
 impl Held {
@@ -57,6 +60,7 @@ impl Shares {
         let held = self.held.entry(user).or_default();
         held.here += 1;
         held.waits_since = held.waits_since.map(|_| now);
+        held.limited_since = held.limited_since.map(|_| now);
         Some(user)
     }
 
@@ -84,11 +88,11 @@ impl Shares {
         self.held.retain(|user, held| {
             let waits = waits(*user);
             held.waits_since = waits.then(|| held.waits_since.unwrap_or(now));
-            // A call that waits for a worker has no use for a slot that another node leaves.
             let is_limited = self
                 .limit
                 .is_some_and(|limit| held.here.saturating_add(held.elsewhere) >= limit);
-            let elsewhere = exchange(*user, held.waits_since.filter(|_| is_limited));
+            held.limited_since = (waits && is_limited).then(|| held.limited_since.unwrap_or(now));
+            let elsewhere = exchange(*user, held.limited_since);
             held.set_elsewhere(&elsewhere, now);
             held.here > 0 || waits
         });

@@ -553,6 +553,41 @@ fn c_sch_1_waiting_call_moves_to_a_version_that_lists_its_model_later() {
 }
 
 #[test]
+fn c_sch_4_wait_for_a_busy_model_does_not_take_the_users_limit() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &TWO_REGIONS).await;
+        let policy = "--api openai --models auto --slots 4 --per-user 4 --wait 60s";
+        let llm = fixture
+            .create("llm", &Vec::from_iter(policy.split(' ')))
+            .await;
+        let colleague = fixture.with_key(&llm, &["--subject", "bob"]).await;
+        let large = Llm::attach(&fixture, &llm, "a", &["large"]).await;
+        let small = Llm::attach(&fixture, &llm, "b", &["small"]).await;
+        await_list(&fixture, &llm, &["large", "small"]).await;
+        let connections = [fixture.http(0).await, fixture.http(1).await];
+        let hold = |node: usize, key: &Function, model: &str| {
+            let body = json!({"model": model}).to_string();
+            connections[node].post(CHAT, &[bearer_only(key)[0], HOLD], body)
+        };
+        let _busy = [(); 4].map(|()| hold(1, &colleague, "large"));
+        sim.advance(secs(1)).await;
+        let waiting = hold(1, &llm, "large");
+        sim.advance(secs(20)).await;
+
+        let at_limit = [(); 4].map(|()| hold(0, &llm, "small"));
+        sim.advance(secs(3)).await;
+        small.release();
+        for call in at_limit {
+            assert_eq!(call.await.status, 200);
+        }
+        let next = chat(&fixture, &llm, "small").await;
+        assert!(next.status == 200 && next.elapsed < millis(100), "{next:?}");
+        large.release();
+        assert_eq!(waiting.await.status, 200);
+    });
+}
+
+#[test]
 fn c_any_12_waiting_call_follows_its_worker_through_a_restart() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &TWO_REGIONS).await;
