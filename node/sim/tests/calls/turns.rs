@@ -1,7 +1,7 @@
 //! Tests of fair queueing: users take turns, `--per-user` limits their slots, and a queue timeout reports its reason (C-QUE).
 //! Also tests affinity and worker utilization when stateless calls arrive at several nodes (C-ANY).
 
-use crate::calls::support::{BOTH_KINDS, Fixture, NO_WORKER, ONE_NODE, Reply};
+use crate::calls::support::{BOTH_KINDS, Fixture, NO_WORKER, ONE_NODE, Reply, any_version};
 use futures::future::join_all;
 use pontoon_sim::{Cluster, Condition, Function, Sidecar, Worker, millis, run, secs};
 
@@ -50,20 +50,21 @@ fn c_que_1_another_user_overtakes_a_flood_at_any_node() {
     }
 }
 
-#[test]
-fn c_sch_4_nodes_take_turns_at_a_users_limit() {
+/// Checks that a user's calls at two of the first three nodes get turns during the same user's flood at the other one.
+fn check_turns(members: &[(&str, &str)], prepare: impl AsyncFn(&Fixture, &Function, &[&str])) {
     // The directory's leader learns first that a session has ended, so each node gets the flood once.
     for (kind, flooded) in BOTH_KINDS
         .into_iter()
         .flat_map(|kind| [0, 1, 2].map(|node| (kind, node)))
     {
         run(async |sim| {
-            let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
+            let fixture = Fixture::start(&sim, members).await;
             let policy = ["--slots", "8", "--per-user", "1", kind];
             let (function, [_sidecar]) = fixture.pool::<1>(&policy).await;
+            prepare(&fixture, &function, &policy).await;
             let calls = async {
                 for node in [1, 2, 1, 2].map(|step| (flooded + step) % 3) {
-                    let reply = fixture.post(node, &function.headers(&[])).await;
+                    let reply = fixture.post(node, &any_version(&function, &[])).await;
                     assert!(
                         reply.status == 200 && reply.elapsed < secs(5),
                         "{kind} {node} {reply:?}"
@@ -73,6 +74,31 @@ fn c_sch_4_nodes_take_turns_at_a_users_limit() {
             during_flood(&fixture, flooded, &function, calls).await;
         });
     }
+}
+
+#[test]
+fn c_sch_4_nodes_take_turns_at_a_users_limit() {
+    check_turns(&Cluster::ONE_REGION, async |_, _, _| {});
+}
+
+#[test]
+fn c_sch_4_turns_continue_beside_a_version_without_workers() {
+    check_turns(&Cluster::ONE_REGION, async |fixture, function, policy| {
+        function.add_version(&fixture.cluster, policy).await;
+    });
+}
+
+#[test]
+fn c_sch_4_turns_continue_while_another_region_has_no_quorum() {
+    let members = [&Cluster::ONE_REGION[..], &[("n4", "us")]].concat();
+    check_turns(&members, async |fixture, _, _| {
+        fixture.admin(&["region", "survive", "us", "zone"]).await;
+        fixture.sim.advance(secs(10)).await;
+        fixture.nodes[3].kill();
+        fixture.sim.advance(secs(5)).await;
+        let regions = fixture.nodes[0].groups().expect("running").regions();
+        assert!(regions.iter().any(|(_, group)| !group.connected()));
+    });
 }
 
 #[test]

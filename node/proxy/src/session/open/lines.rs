@@ -5,7 +5,7 @@
 //! It also reports which users wait for their limit, so that the nodes take turns ([`crate::peer::slots_ceded`]).
 
 use super::Sessions;
-use super::placement::{Claimed, Placement};
+use super::placement::{Claimed, Placement, Site};
 use crate::admission::CallRequest;
 use crate::balance::queue::{Place, Queue, User, decrement};
 use crate::peer::{Counted, user_key};
@@ -110,7 +110,7 @@ impl Sessions {
         let _in_queue = self.enqueue(version, request, sender)?;
         self.serve_lines(version);
         // More workers would not help an open that waits for its user's limit.
-        let is_limited = self.is_at_user_limit(request, 0);
+        let is_limited = self.is_at_user_limit(request, &self.sites(request), 0);
         let _counted = self.0.limiter.usage.count([
             (!is_limited).then_some(Counted::Waiting(version)),
             None,
@@ -129,12 +129,26 @@ impl Sessions {
         }
     }
 
-    fn is_at_user_limit(&self, request: &CallRequest, claimed: usize) -> bool {
-        let sites = self.sites(request);
+    fn is_at_user_limit(&self, request: &CallRequest, sites: &[Site], claimed: usize) -> bool {
         !sites.is_empty()
             && !sites
                 .iter()
                 .any(|site| self.is_within_user_limit(request, site, claimed))
+    }
+
+    /// Whether replicas without a quorum fill a user's limit. Their sessions may have ended, but this node would not learn of it, so
+    /// it could not use a slot that others cede.
+    fn is_limit_stale(&self, version: VersionId, (tenant, owner): User) -> bool {
+        let cluster = &self.0.cluster;
+        let regions = cluster.regions();
+        let stale = regions.iter().filter(|(_, group)| !group.connected());
+        let held = stale.map(|(_, group)| {
+            group
+                .state()
+                .slots_of_user(version, tenant, owner, |_| true)
+        });
+        let limit = cluster.catalog().state().per_user(version);
+        limit.is_some_and(|limit| held.sum::<u32>() >= limit)
     }
 
     /// Reports since when users have waited for their limit. One that waits for a worker has no use for another node's slot.
@@ -145,26 +159,21 @@ impl Sessions {
             accepted,
             reported,
         } = waiting;
-        // A replica without a quorum may count sessions that have ended, so this node could not use a slot either.
-        let regions = self.0.cluster.regions();
-        let is_current = regions.iter().all(|(_, group)| group.connected());
         let mut waits = BTreeMap::new();
-        for (user, line, _) in queue.in_turn().filter(|_| is_current) {
+        for (user, line, _) in queue.in_turn() {
+            let requests = line.values().map(|call| &call.item.0);
+            let Some(oldest) = requests.min_by_key(|request| request.began) else {
+                continue;
+            };
+            let sites = self.served_sites(oldest);
             let claimed = claims.get(&user).copied().unwrap_or(0);
-            let oldest = line
-                .values()
-                .map(|call| &call.item.0)
-                .min_by_key(|request| request.began);
-            if let Some(oldest) = oldest.filter(|oldest| self.is_at_user_limit(oldest, claimed)) {
+            if self.is_at_user_limit(oldest, &sites, claimed) {
                 let since = accepted
                     .get(&user)
                     .map_or(oldest.began, |at| oldest.began.max(*at));
-                waits.extend(
-                    oldest
-                        .versions
-                        .iter()
-                        .map(|version| (user_key(version.id, user), since)),
-                );
+                let versions = sites.iter().map(|site| site.version.id);
+                let current = versions.filter(|version| !self.is_limit_stale(*version, user));
+                waits.extend(current.map(|version| (user_key(version, user), since)));
             }
         }
         reported.extend(waits.keys());

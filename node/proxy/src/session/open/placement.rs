@@ -238,6 +238,16 @@ impl Sessions {
         sites
     }
 
+    /// The [`Self::sites`] that have a worker, or all if none has.
+    pub(super) fn served_sites(&self, request: &CallRequest) -> Vec<Site> {
+        let mut sites = self.sites(request);
+        let has_worker = |site: &Site| site.state.has_worker(site.version.id);
+        if sites.iter().any(has_worker) {
+            sites.retain(has_worker);
+        }
+        sites
+    }
+
     fn health_states(&self, version: VersionId) -> HealthStates {
         let cluster = &self.0.cluster;
         let workers = || crate::health::Fleet::ready_workers(cluster, version, &None);
@@ -296,7 +306,7 @@ impl Sessions {
         claimed: Claimed,
     ) -> Result<Option<Placement>, Fault> {
         let catalog = self.0.cluster.catalog().state();
-        let mut sites = self.sites(request);
+        let mut sites = self.served_sites(request);
         if sites.is_empty() {
             let is_active = request
                 .versions
@@ -308,12 +318,7 @@ impl Sessions {
                 Fault::FunctionNotFound
             });
         }
-        let has_worker = |site: &Site| site.state.has_worker(site.version.id);
-        let is_served = sites.iter().any(has_worker);
-        sites.retain(|site| {
-            (has_worker(site) || !is_served)
-                && self.is_within_user_limit(request, site, claimed.by_user)
-        });
+        sites.retain(|site| self.is_within_user_limit(request, site, claimed.by_user));
         let mut rivals = Rivals::default();
         sites.iter().for_each(|site| site.add_to(&mut rivals));
         let slots = sites.iter().flat_map(|site| {
