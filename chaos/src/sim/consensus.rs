@@ -125,8 +125,8 @@ impl Consensus {
         self.state.lock().changes = Some(BTreeMap::new());
     }
 
-    /// Resets the count, because a node that starts or exits may cause another election.
-    pub(super) fn node_restarted(&self) {
+    /// Resets the count, because a new fault, or a node that starts or exits, may change the leader again.
+    pub(super) fn reset_leader_changes(&self) {
         self.state
             .lock()
             .changes

@@ -303,7 +303,7 @@ impl Nemesis {
             return;
         }
         if self.supervised.remove(&index) {
-            self.links.consensus.node_restarted();
+            self.links.consensus.reset_leader_changes();
             if let Some(exit) = node
                 .process()
                 .exit()

@@ -250,6 +250,8 @@ impl Run {
         if world.random.percent(POOL_PERCENT) {
             Box::pin(pool::check(world, &self.cluster)).await;
         } else if world.random.percent(DETOURS_PERCENT) {
+            // A leader that the cuts make unreachable transfers its group, and gets it back afterwards.
+            self.links.consensus.reset_leader_changes();
             Box::pin(detours::check(world, &self.cluster)).await;
         }
     }

@@ -65,7 +65,7 @@ impl Links {
     pub(super) fn wrapper(self: &Arc<Self>, node: NodeId) -> WrapTransport {
         let links = Arc::clone(self);
         Arc::new(move |inner| {
-            links.consensus.node_restarted();
+            links.consensus.reset_leader_changes();
             Arc::new(Wrapper {
                 sender: (node, links.starts.fetch_add(1, Ordering::Relaxed)),
                 links: Arc::clone(&links),
