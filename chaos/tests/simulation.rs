@@ -26,6 +26,14 @@ fn first_seeds_pass() {
 }
 
 #[test]
+fn failed_seed_fails_a_run_of_several() {
+    let output = simulate(&["--seed", "2", "--seeds", "2", "--bug", "flapping"]);
+    let errors = text(&output.stderr);
+    assert!(errors.contains(": one-election: "), "{errors}");
+    assert!(!output.status.success());
+}
+
+#[test]
 fn seed_replays_exactly() {
     let [first, again] = [(); 2].map(|()| text(&simulate(&["--seed", "2"]).stdout));
     assert!(first.contains("the digest of all packets"), "{first}");
