@@ -1,6 +1,7 @@
 //! The driver of one end of a resumable tunnel: runs its timers, reports events, and switches it to a new link (a connection
 //! between sidecar and node) if the current one fails.
 
+use super::backlog::Backlog;
 use super::connection::{KEEPALIVE, Link};
 use super::state::{ACK_DELAY, Activity, Health, LastRead, Shared, Side, State};
 use crate::clock;
@@ -275,8 +276,8 @@ impl Handle {
     }
 
     /// Whether the link is limited by its bandwidth, so that another call would wait behind its data.
-    pub fn is_backlogged(&self) -> bool {
-        self.0.is_backlogged.load(Ordering::Relaxed)
+    pub fn backlog(&self) -> Backlog {
+        self.0.backlog()
     }
 
     /// The number of the current link.

@@ -5,6 +5,7 @@
 //! [`Stream`], and a background task, the *keeper*, polls the [`Driver`] and replaces links that fail. [`drive`] runs both in
 //! one task.
 
+mod backlog;
 mod connection;
 mod driver;
 mod state;
@@ -12,6 +13,7 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
+pub use backlog::Backlog;
 pub use connection::Link;
 pub use driver::{Driver, Event, Handle, drive};
 pub use state::Side;

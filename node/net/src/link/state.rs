@@ -3,6 +3,7 @@
 //! Either half may read and write the link, always with the driver's waker. So the application reads straight into its own
 //! buffer, and the driver is still woken for everything.
 
+use super::backlog::{Backlog, BacklogDetector};
 use super::connection::Link;
 use crate::budget::{self, BudgetReservation};
 use crate::clock;
@@ -11,7 +12,7 @@ use parking_lot::Mutex;
 use pontoon_proto::link::{Frame, Item, Tunnel, WINDOW_INITIAL};
 use std::cell::RefCell;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::io::ReadBuf;
@@ -41,9 +42,6 @@ const WINDOW_STEP: usize = 8;
 
 /// How long a sender keeps a large window without writing.
 const SHRINK_AFTER: Duration = Duration::from_secs(2);
-
-/// A link that takes longer than this for one frame is limited by its bandwidth.
-const BACKLOG_AFTER: Duration = Duration::from_millis(5);
 
 thread_local! {
     /// The driver's read buffer, for all tunnels of a thread.
@@ -96,7 +94,7 @@ pub(super) struct Shared {
     pub(super) state: Mutex<State>,
     /// Copies of the state for calls that choose a tunnel, which may run on other cores.
     pub(super) is_suspended: AtomicBool,
-    pub(super) is_backlogged: AtomicBool,
+    backlog: AtomicU8,
 }
 
 pub(super) struct State {
@@ -132,7 +130,7 @@ pub(super) struct State {
     /// The first tick after the last write.
     written_at: Instant,
     pub(super) is_write_blocked: bool,
-    backlogged_since: Option<Instant>,
+    backlog: BacklogDetector,
 
     /// For the bytes kept beyond [`KEPT_FREE`].
     send_budget: BudgetReservation,
@@ -179,25 +177,32 @@ impl Shared {
             has_written: false,
             written_at: now,
             is_write_blocked: false,
-            backlogged_since: None,
+            backlog: BacklogDetector::default(),
             send_budget: BudgetReservation::default(),
             receive_budget: BudgetReservation::default(),
         };
         Self {
             state: Mutex::new(state),
             is_suspended: AtomicBool::new(false),
-            is_backlogged: AtomicBool::new(false),
+            backlog: AtomicU8::new(Backlog::None as u8),
+        }
+    }
+
+    pub(super) fn backlog(&self) -> Backlog {
+        match self.backlog.load(Ordering::Relaxed) {
+            0 => Backlog::None,
+            1 => Backlog::Recent,
+            _ => Backlog::Current,
         }
     }
 
     /// Updates the copies of the state.
     pub(super) fn publish(&self, state: &mut State) {
         let is_within_frame = |link: &Link| link.decoder.is_within_data();
-        let is_slow = state.is_write_blocked || state.link.as_ref().is_some_and(is_within_frame);
-        state.backlogged_since = is_slow.then(|| state.backlogged_since.unwrap_or_else(clock::now));
-        let since = state.backlogged_since;
-        let is_backlogged = since.is_some_and(|since| since.elapsed() >= BACKLOG_AFTER);
-        self.is_backlogged.store(is_backlogged, Ordering::Relaxed);
+        let is_in_transit =
+            state.is_write_blocked || state.link.as_ref().is_some_and(is_within_frame);
+        let backlog = state.backlog.observe(is_in_transit, clock::now);
+        self.backlog.store(backlog as u8, Ordering::Relaxed);
         self.is_suspended
             .store(state.suspended.is_some(), Ordering::Relaxed);
     }

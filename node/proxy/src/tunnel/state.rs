@@ -9,7 +9,7 @@ use crate::health::HealthCell;
 use crate::io::window::Held;
 use crate::relay::DeliveryState;
 use parking_lot::Mutex;
-use pontoon_net::link::Handle;
+use pontoon_net::link::{Backlog, Handle};
 use pontoon_proto::connect::Speaks;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::trace::Trace;
@@ -126,8 +126,15 @@ impl TunnelState {
     }
 
     /// Whether a new call would wait behind the data of others.
-    pub(crate) fn is_backlogged(&self) -> bool {
-        self.resumable.as_ref().is_some_and(Handle::is_backlogged)
+    pub(crate) fn backlog(&self) -> Backlog {
+        match self
+            .resumable
+            .as_ref()
+            .map_or(Backlog::None, Handle::backlog)
+        {
+            Backlog::Recent if self.is_active() => Backlog::Current,
+            backlog => backlog,
+        }
     }
 
     /// The number of bytes that the worker had received when it closed a resumable tunnel.

@@ -3,6 +3,7 @@
 
 use crate::tunnel::{CallKind, Tunnel, TunnelError, WorkerStream};
 use parking_lot::Mutex;
+use pontoon_net::link::Backlog;
 use std::sync::atomic::AtomicUsize;
 
 /// The maximum number of shared tunnels without calls that a connection keeps besides the newest. More were dialed for a peak
@@ -157,15 +158,14 @@ impl TunnelSet {
             .chain(all.filter(move |at| !is_near(at)))
     }
 
-    /// A stream on a shared tunnel; with `may_wait` also on one that has a backlog.
+    /// A stream on the shared tunnel with the least backlog. A current one is accepted only with `may_wait`, or at [`UNCONGESTED_MAX`].
     fn shared_stream(&self, kind: CallKind, may_wait: bool) -> Option<(Tunnel, WorkerStream)> {
         if !self.may_share(kind) {
             return None;
         }
         let shared = &mut self.tunnels.lock().shared;
-        let avoids_backlog = self.scope == Scope::Node && shared.len() < UNCONGESTED_MAX;
-        let try_stream = |tunnel: &Tunnel| {
-            if avoids_backlog && tunnel.state.is_backlogged() && !may_wait {
+        let try_stream = |tunnel: &Tunnel, accepted: Backlog| {
+            if self.scope == Scope::Node && tunnel.state.backlog() > accepted {
                 return None;
             }
             let stream = tunnel
@@ -174,7 +174,7 @@ impl TunnelSet {
             Some((tunnel.clone(), stream))
         };
         let preferred = self.by_preference(shared).next()?;
-        if let Some(found) = try_stream(&shared[preferred]) {
+        if let Some(found) = try_stream(&shared[preferred], Backlog::None) {
             return Some(found);
         }
         let mut idle = 0;
@@ -185,8 +185,17 @@ impl TunnelSet {
             idle += usize::from(is_surplus);
             is_live && !(is_surplus && idle > IDLE_MAX)
         });
-        self.by_preference(shared)
-            .find_map(|at| try_stream(&shared[at]))
+        let accepted: &[Backlog] = match self.scope {
+            Scope::Connection => &[Backlog::Current],
+            Scope::Node if may_wait || shared.len() >= UNCONGESTED_MAX => {
+                &[Backlog::None, Backlog::Recent, Backlog::Current]
+            }
+            Scope::Node => &[Backlog::None, Backlog::Recent],
+        };
+        accepted.iter().find_map(|accepted| {
+            self.by_preference(shared)
+                .find_map(|at| try_stream(&shared[at], *accepted))
+        })
     }
 
     /// An exclusive tunnel that no call uses.
