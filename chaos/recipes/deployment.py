@@ -176,6 +176,9 @@ class Deployment(Machines):
             return [row["state"] for row in self.rows("worker")] == ["ready"] * expected
 
         wait_until("the workers are ready", are_ready)
+        # A list may arrive seconds later (C-MOD-4). Until then, clients see the function's name instead.
+        if "--models auto" in section.blocks.get("Operator", ""):
+            wait_until("the workers have listed their models", lambda: all(row.get("models") for row in self.rows("worker")))
 
     def worker_logs(self) -> list[str]:
         return [Path(f"{name}.log").read_text(errors="replace") for name in WORKERS]
