@@ -125,7 +125,8 @@ impl TunnelState {
         self.resumable.as_ref().is_some_and(Handle::is_suspended)
     }
 
-    /// Whether a new call would wait behind the data of others.
+    /// The evidence that a new call would wait behind the data of others. While the tunnel has calls, a recent backlog counts
+    /// as current, because their transfer may be between two frames.
     pub(crate) fn backlog(&self) -> Backlog {
         match self
             .resumable

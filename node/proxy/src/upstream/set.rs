@@ -3,8 +3,10 @@
 
 use crate::tunnel::{CallKind, Tunnel, TunnelError, WorkerStream};
 use parking_lot::Mutex;
+use pontoon_net::clock;
 use pontoon_net::link::Backlog;
 use std::sync::atomic::AtomicUsize;
+use tokio::time::Instant;
 
 /// The maximum number of shared tunnels without calls that a connection keeps besides the newest. More were dialed for a peak
 /// that is over.
@@ -32,8 +34,9 @@ pub(crate) struct TunnelSet {
     tunnels: Mutex<Tunnels>,
     /// The worker's last known limit of concurrent HTTP/2 streams.
     stream_limit: AtomicUsize,
-    /// Held during the dial of a shared tunnel, into which all waiting calls may fit.
-    dialing: tokio::sync::Mutex<()>,
+    /// Held during the dial of a shared tunnel, into which all waiting calls may fit. Has the time of the last failed
+    /// dial. A cancelled dial doesn't count: on a full uplink, one short deadline would put all waiting calls behind a download.
+    dialing: tokio::sync::Mutex<Option<Instant>>,
 }
 
 /// Both lists have the newest last.
@@ -76,17 +79,25 @@ impl TunnelSet {
         Box::pin(async move {
             let mut turn = None;
             if self.expects_shared(kind) {
-                turn = Some(self.dialing.lock().await);
-                if let Some(found) = self.shared_stream(kind, false) {
+                let queued_at = clock::now();
+                let failed_at = turn.insert(self.dialing.lock().await);
+                // If each waiting call dialed after a failure, their timeouts would add up.
+                let may_wait = failed_at.is_some_and(|at| at > queued_at);
+                if let Some(found) = self.shared_stream(kind, may_wait) {
                     return Ok(found);
                 }
             }
             // If the previous dial found an HTTP/1.1 worker, all other calls dial concurrently.
-            let _turn = turn.filter(|_| self.expects_shared(kind));
+            let mut turn = turn.filter(|_| self.expects_shared(kind));
             match dial().await {
                 Ok(tunnel) => self.add(kind, tunnel).await,
-                // A call may have ended meanwhile.
-                Err(error) => self.shared_stream(kind, true).ok_or(error),
+                Err(error) => {
+                    if let Some(failed_at) = turn.as_deref_mut() {
+                        *failed_at = Some(clock::now());
+                    }
+                    // A call may have ended meanwhile.
+                    self.shared_stream(kind, true).ok_or(error)
+                }
             }
         })
         .await
@@ -124,12 +135,15 @@ impl TunnelSet {
 
     /// Adds a shared tunnel for this core, unless there is one or a dial is in flight.
     pub(super) async fn add_local(&self, dial: impl Future<Output = Result<Tunnel, TunnelError>>) {
-        let Ok(_turn) = self.dialing.try_lock() else {
+        let Ok(mut failed_at) = self.dialing.try_lock() else {
             return;
         };
-        let has_local = self.tunnels.lock().shared.iter().any(Tunnel::is_local);
-        if !has_local && let Ok(tunnel) = dial.await {
-            self.insert(tunnel);
+        if self.tunnels.lock().shared.iter().any(Tunnel::is_local) {
+            return;
+        }
+        match dial.await {
+            Ok(tunnel) => self.insert(tunnel),
+            Err(_) => *failed_at = Some(clock::now()),
         }
     }
 
