@@ -186,6 +186,10 @@ impl Scenario<'_> {
     async fn inject(&self, cuts: &[Cut], within: Duration, ending: Ending, random: &Random) {
         let sim = &self.world.sim;
         sim.advance(random.millis(2_000..8_000)).await;
+        // The end of a detour from an earlier fault would look like a return to the link that flaps.
+        if ending == Ending::Flaps && self.detours().await > 0 {
+            self.expect_direct().await;
+        }
         self.apply(cuts);
         sim.advance(within).await;
         self.is_checked.set(true);
@@ -208,11 +212,7 @@ impl Scenario<'_> {
             }
             Ending::Heals => {
                 self.heal();
-                sim.advance(DIRECT_WITHIN).await;
-                if self.detours().await > 0 {
-                    self.world
-                        .fail("direct", "a detour remains a minute after healing");
-                }
+                self.expect_direct().await;
             }
         }
         if terms
@@ -224,6 +224,15 @@ impl Scenario<'_> {
                 "flapping",
                 format_args!("the terms have risen from {terms:?} to {:?}", self.terms()),
             );
+        }
+    }
+
+    /// Checks that all detours end in time on a network without cuts.
+    async fn expect_direct(&self) {
+        self.world.sim.advance(DIRECT_WITHIN).await;
+        if self.detours().await > 0 {
+            self.world
+                .fail("direct", "a detour remains a minute after healing");
         }
     }
 
