@@ -1,8 +1,8 @@
 //! Tests that the data directories of all released builds open without loss, and migrate to the current format.
 //!
 //! Each archive in `node/tests/released/` has the data directories that one release filled, and that release's own listing of
-//! them. 0.1.0 is commit `e60634b` (format 5), 0.2.0 is `5c1f13e` (format 6), 0.3.0 is `533ec74` (format 7), and 0.4.0 is
-//! `cfbe561` (format 8). To create an archive with a build of the release:
+//! them. 0.1.0 is commit `e60634b` (format 5), 0.2.0 is `5c1f13e` (format 6), 0.3.0 is `533ec74` (format 7), 0.4.0 is
+//! `cfbe561` (format 8), and 0.5.0 is `7b0299f` (format 9). To create an archive with a build of the release:
 //!
 //! ```sh
 //! node/tests/released/make.py target/release/pontoon node/tests/released/0.2.0.tar.gz
@@ -162,4 +162,9 @@ fn data_of_0_3_0_opens_whole_and_migrates() {
 #[test]
 fn data_of_0_4_0_opens_whole_and_migrates() {
     opens_and_migrates("0.4.0");
+}
+
+#[test]
+fn data_of_0_5_0_opens_whole_and_migrates() {
+    opens_and_migrates("0.5.0");
 }

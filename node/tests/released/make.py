@@ -10,7 +10,7 @@ import json, os, signal, subprocess, sys, tarfile, tempfile, time
 PONTOON, ARCHIVE = map(os.path.abspath, sys.argv[1:3])
 
 # The stored format of each release. The archive's name says which one it is, because 0.3.0 reports itself as 0.2.0.
-FORMATS = {"0.1.0": 5, "0.2.0": 6, "0.3.0": 7, "0.4.0": 8}
+FORMATS = {"0.1.0": 5, "0.2.0": 6, "0.3.0": 7, "0.4.0": 8, "0.5.0": 9}
 
 CATALOG = """
 [tenants.lab.functions.llm]
@@ -39,6 +39,13 @@ retry = true
 eject = false
 [tenants.lab.functions.notebooks.versions.v1]
 session_key = "subject"
+"""
+
+CATALOG_9 = """
+[tenants.lab.functions.batch.versions.v1]
+api = "openai"
+models = "auto"
+queue = "10m"
 """
 
 folder = tempfile.TemporaryDirectory(prefix="released-")
@@ -92,7 +99,7 @@ try:
         ask("tenant", "suspend", late)
     if stored_format >= 7:
         with open(os.path.join(home, "catalog.toml"), "w") as file:
-            file.write(CATALOG + (CATALOG_8 if stored_format >= 8 else ""))
+            file.write(CATALOG + (CATALOG_8 if stored_format >= 8 else "") + (CATALOG_9 if stored_format >= 9 else ""))
         ask("apply", "-f", file.name)
         # Creates the secret of session tokens, and leaves an open with wrappers in a directory's log.
         ask("link", demo)
