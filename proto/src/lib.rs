@@ -8,6 +8,7 @@
 //!   and [`websocket`] frames a byte stream so that it passes HTTP proxies.
 //! * gRPC: the generated types are in [`admin`], [`peer`], [`worker`], [`inference`] and [`nvcf`], and [`grpc`] has the
 //!   code that their clients and servers share.
+//! * Upgrades: [`mod@format`] lists the stored formats and their features.
 //! * Utilities: [`backoff`] spaces out retries, and [`metrics`] has counters and their text format.
 //!
 //! All modules here are pure: they take bytes, time and randomness as arguments.
@@ -17,6 +18,7 @@ pub mod cluster;
 pub mod connect;
 pub mod cookies;
 pub mod fault;
+pub mod format;
 mod generated;
 pub mod grpc;
 pub mod head;

@@ -1,4 +1,4 @@
-//! The `Machine` trait for replicated state machines, their clock, and the versions of the entry format.
+//! The `Machine` trait for replicated state machines, and their clock.
 //!
 //! The trait has two implementations: [`crate::directory::Directory`], one per region, and [`crate::catalog::Catalog`], one per
 //! cluster. The consensus layer in [`crate::group`] depends only on the trait. `apply` is deterministic: the same commands with
@@ -10,43 +10,6 @@ use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 use std::fmt::Debug;
 use std::time::Duration;
-
-/// The newest entry format that this build applies.
-///
-/// The format that leaders write is a catalog setting, which is raised only when every node's build supports it. Since format
-///
-/// * 2 the catalog has limits;
-/// * 3 it has the routes of versions, its audit trail records operators' actions on processes, and tenants take turns in a
-///   directory's queues;
-/// * 4 the catalog has functions that several tenants call, a worker whose last open got no tunnel is picked last, and initial
-///   members that were removed can rejoin with a new life;
-/// * 5 the commands of one entry share a directory's limit on touched records;
-/// * 6 the slot of a session whose client has left may be reassigned, and the session lives until then; versions set how long
-///   the slot is protected;
-/// * 7 trusts have restrictions and signing keys, sessions of private versions have owners, workers have keys, the
-///   catalog incarnation is recorded, versions have a grace period and an interface, a restarted sidecar takes over its worker,
-///   functions have aliases, sessions have names, and there are session tokens;
-/// * 8 an open has options instead of wrapping commands, private sessions sign their application's ids, functions have
-///   epochs, users take turns in a directory's queues, versions have a per-user limit, retries and a switch for ejection,
-///   and workers have a host;
-/// * 9 opens and queues rank workers by their health, a user's session without a client yields at the per-user limit, versions
-///   have a queue timeout, the models of departed workers are remembered, and named sessions open in any region.
-pub const FORMAT: u16 = 9;
-
-/// The first entry format with the rules that are listed for 9 above.
-pub const SCHEDULER_FORMAT: u16 = 9;
-
-/// The first entry format with the records that are listed for 8 above.
-pub const ISOLATION_FORMAT: u16 = 8;
-
-/// The first entry format with the access control that is listed for 7 above.
-pub const ACCESS_FORMAT: u16 = 7;
-
-/// The first entry format with settings beside the records.
-pub const SETTINGS_FORMAT: u16 = 6;
-
-/// The first entry format with limits.
-pub const LIMITS_FORMAT: u16 = 2;
 
 /// Maximum number of slots per worker (contract K-SLOT-1). The catalog rejects versions with more, and directories reject such
 /// workers.

@@ -7,10 +7,8 @@ use super::nouns::ApiArgs;
 use super::reply::into_reply;
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
+use pontoon_proto::format::ACCESS_FORMAT;
 use std::time::Duration;
-
-/// The first stored format with restrictions. A cluster reaches it only after every node supports it.
-const ACCESS_FORMAT: u32 = 7;
 
 /// How long to wait for a format that all nodes support, as in a cluster's first seconds, and the interval of the checks.
 const RISES_WITHIN: Duration = Duration::from_secs(10);
@@ -27,11 +25,12 @@ pub(super) async fn require_access(
 
 /// Fails unless the cluster has this stored format, which `options` need.
 pub(super) async fn require(
-    format: u32,
+    format: u16,
     api: &ApiArgs,
     client: &mut Client,
     options: &str,
 ) -> Result<(), CommandError> {
+    let format = u32::from(format);
     let began = clock::now();
     loop {
         let cluster = into_reply(api, client.get_cluster(pb::GetClusterRequest {}).await)?;

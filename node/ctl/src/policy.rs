@@ -9,6 +9,7 @@ use super::table::show;
 use super::version_flags::{Newer, Policy, VERSION, newest, value_name};
 use super::{format, limits, routes, unchanged};
 use pontoon_proto::admin as pb;
+use pontoon_proto::format::{ADMIN_FORMAT, REMEMBERED_MODELS_FORMAT};
 
 impl Policy {
     /// Fails if a node would ignore one of the settings.
@@ -97,7 +98,7 @@ pub(super) async fn set(options: SetVersion) -> CommandResult {
         ("--regions", !request.spill.is_empty()),
         ("a limit in `version set`", request.limit.is_some()),
     ];
-    let only_since_9 = only_since_9.map(|(flag, is_set)| (is_set, (9, flag)));
+    let only_since_9 = only_since_9.map(|(flag, is_set)| (is_set, (ADMIN_FORMAT, flag)));
     require(
         newest(mutable.newer().chain(only_since_9)),
         &api,
@@ -121,7 +122,13 @@ pub(super) async fn set(options: SetVersion) -> CommandResult {
 pub(super) async fn forget_model(request: pb::ForgetModelRequest, api: ApiArgs) -> CommandResult {
     let dry_run = request.dry_run;
     let mut client = client::connect(&api).await?;
-    format::require(9, &api, &mut client, "remembered models").await?;
+    format::require(
+        REMEMBERED_MODELS_FORMAT,
+        &api,
+        &mut client,
+        "remembered models",
+    )
+    .await?;
     let version = into_reply(&api, client.forget_model(request).await)?;
     note_dry_run(dry_run, "forget this model");
     Ok(show(api.output, &version, VERSION))

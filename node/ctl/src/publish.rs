@@ -11,6 +11,7 @@ use super::{ensure, format};
 use pontoon_net::clock;
 use pontoon_net::text::shell_word;
 use pontoon_proto::admin as pb;
+use pontoon_proto::format::SCHEDULER_FORMAT;
 use serde::Serialize;
 use std::path::Path;
 use std::time::Duration;
@@ -96,7 +97,9 @@ async fn version(
         let is_default = policy.mutable.wait.or(policy.mutable.queue).is_none();
         if policy.api.is_some()
             && is_default
-            && format::require(9, api, client, "--queue").await.is_ok()
+            && format::require(SCHEDULER_FORMAT, api, client, "--queue")
+                .await
+                .is_ok()
         {
             policy.mutable.queue = Some(LLM_QUEUE);
         }

@@ -17,6 +17,7 @@ use super::{
 };
 use pontoon_net::{clock, random};
 use pontoon_proto::admin as pb;
+use pontoon_proto::format::ALLOW_FORMAT;
 use pontoon_proto::key::{self, KeyClass};
 use std::time::Duration;
 
@@ -258,7 +259,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
                 allow,
             };
             if !request.allow.is_empty() {
-                format::require(8, &api, &mut client, "--allow").await?;
+                format::require(ALLOW_FORMAT, &api, &mut client, "--allow").await?;
             }
             if may_mint {
                 format::require_access(&api, &mut client, "--may-mint").await?;

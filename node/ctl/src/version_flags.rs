@@ -4,6 +4,7 @@ use super::values::duration;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use pontoon_proto::admin as pb;
+use pontoon_proto::format::{ACCESS_FORMAT, ISOLATION_FORMAT, MODELS_FORMAT, SCHEDULER_FORMAT};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -177,7 +178,7 @@ pub enum Api {
 }
 
 /// A flag that is set, with the entry format that it needs. Older nodes would ignore it.
-pub(super) type Newer = (u32, &'static str);
+pub(super) type Newer = (u16, &'static str);
 
 /// Of the flags that are set, the first that needs the newest format.
 pub(super) fn newest(flags: impl IntoIterator<Item = (bool, Newer)>) -> Option<Newer> {
@@ -213,12 +214,12 @@ impl Mutable {
             eject,
         } = self;
         [
-            (queue.is_some(), (9, "--queue")),
-            (grace.is_some(), (7, "--grace")),
-            (placement.is_some(), (7, "--placement")),
-            (per_user.is_some(), (8, "--per-user")),
-            (retry.is_some(), (8, "--retry")),
-            (eject.is_some(), (8, "--eject")),
+            (queue.is_some(), (SCHEDULER_FORMAT, "--queue")),
+            (grace.is_some(), (ACCESS_FORMAT, "--grace")),
+            (placement.is_some(), (ACCESS_FORMAT, "--placement")),
+            (per_user.is_some(), (ISOLATION_FORMAT, "--per-user")),
+            (retry.is_some(), (ISOLATION_FORMAT, "--retry")),
+            (eject.is_some(), (ISOLATION_FORMAT, "--eject")),
         ]
         .into_iter()
     }
@@ -273,14 +274,17 @@ impl Policy {
         } = self;
         let key = session_key.as_deref().unwrap_or_default();
         let immutable = [
-            (*private, (7, "--private")),
-            (api.is_some(), (7, "--api")),
-            (session_header.is_some(), (7, "--session-header")),
-            (!key.is_empty(), (7, "--session-key")),
-            (!models.is_empty(), (8, "--models")),
+            (*private, (ACCESS_FORMAT, "--private")),
+            (api.is_some(), (ACCESS_FORMAT, "--api")),
+            (
+                session_header.is_some(),
+                (ACCESS_FORMAT, "--session-header"),
+            ),
+            (!key.is_empty(), (ACCESS_FORMAT, "--session-key")),
+            (!models.is_empty(), (MODELS_FORMAT, "--models")),
             (
                 key == "subject" || key.starts_with("path:"),
-                (8, "--session-key with a path or subject"),
+                (ISOLATION_FORMAT, "--session-key with a path or subject"),
             ),
         ];
         newest(immutable.into_iter().chain(mutable.newer()))

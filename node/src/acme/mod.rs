@@ -20,11 +20,11 @@ use pontoon_net::tls::dial::Trust;
 use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_net::{clock, tasks};
 use pontoon_proto::backoff::Backoff;
+use pontoon_proto::format::ACME_FORMAT;
 use pontoon_proxy::peer::Peers;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::acme::{Acme, Host};
 use pontoon_raft::group::Group;
-use pontoon_raft::machine::ISOLATION_FORMAT;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -128,7 +128,7 @@ async fn keep_current(catalog: Group<Catalog>, settings: Arc<Settings>) {
         let due = settings
             .wanted(acme)
             .find(|(name, host)| facts.is_due(*host, &acme.renewing(name)));
-        let Some((name, host)) = due.filter(|_| state.format() >= ISOLATION_FORMAT) else {
+        let Some((name, host)) = due.filter(|_| state.format() >= ACME_FORMAT) else {
             *settings.unreachable.lock() = None;
             if let Ok(Err(_stopped)) = timeout(CHECK_INTERVAL, changed.changed()).await {
                 return;

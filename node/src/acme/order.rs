@@ -8,11 +8,11 @@ use instant_acme::{
 };
 use pontoon_net::clock;
 use pontoon_net::tls::public::{self, Certified};
+use pontoon_proto::format::ACME_RENEWAL_FORMAT;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::acme::{Host, Issued, Private, Step};
 use pontoon_raft::catalog::command::{Command, Reply};
 use pontoon_raft::group::Group;
-use pontoon_raft::machine::SCHEDULER_FORMAT;
 use std::time::Duration;
 use tokio::time::{sleep, timeout_at};
 
@@ -70,7 +70,7 @@ pub(super) async fn run(
             if let Some(time) = client
                 .last()
                 .retry_after
-                .filter(|_| catalog.state().format() >= SCHEDULER_FORMAT)
+                .filter(|_| catalog.state().format() >= ACME_RENEWAL_FORMAT)
             {
                 let _or_backoff = ordering.record(Step::RetryAfter(time)).await;
             }

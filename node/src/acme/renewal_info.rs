@@ -5,11 +5,11 @@ use super::{CHECK_INTERVAL, Settings};
 use instant_acme::CertificateIdentifier;
 use pontoon_net::tls::public::Certified;
 use pontoon_net::{clock, random};
+use pontoon_proto::format::ACME_RENEWAL_FORMAT;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::acme::{Issued, Step};
 use pontoon_raft::catalog::command::Command;
 use pontoon_raft::group::Group;
-use pontoon_raft::machine::SCHEDULER_FORMAT;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -101,7 +101,7 @@ pub(super) async fn follow(catalog: Group<Catalog>, settings: Arc<Settings>) {
             };
             if issued.directory != settings.directory
                 || issued.not_after <= now
-                || state.format() < SCHEDULER_FORMAT
+                || state.format() < ACME_RENEWAL_FORMAT
             {
                 continue;
             }

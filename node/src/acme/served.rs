@@ -5,12 +5,12 @@ use pontoon_net::clock;
 use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_net::tls::make::covers;
 use pontoon_net::tls::public::{ByHost, Certified};
+use pontoon_proto::format::ACME_RENEWAL_FORMAT;
 use pontoon_proxy::peer::Peers;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::acme::{Acme, Host, Step};
 use pontoon_raft::catalog::command::{Command, NodeStatus};
 use pontoon_raft::group::Group;
-use pontoon_raft::machine::SCHEDULER_FORMAT;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -75,7 +75,7 @@ pub(super) fn follow(
 
 /// The hosts that any node orders for; `None` while a node's are unknown.
 fn wanted(catalog: &Catalog, peers: &Peers, own: Option<&Settings>) -> Option<Vec<String>> {
-    if catalog.format() < SCHEDULER_FORMAT || catalog.acme().hosts.is_empty() {
+    if catalog.format() < ACME_RENEWAL_FORMAT || catalog.acme().hosts.is_empty() {
         return None;
     }
     let mut all = own.map(Settings::patterns).unwrap_or_default();

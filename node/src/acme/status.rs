@@ -5,10 +5,10 @@ use pontoon_net::clock;
 use pontoon_net::tls::explain::date;
 use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_proto::admin as pb;
+use pontoon_proto::format::ACME_FORMAT;
 use pontoon_proto::peer::Warning;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::acme::{Acme, Host, Issued};
-use pontoon_raft::machine::ISOLATION_FORMAT;
 
 /// How many hosts a node warns about.
 const WARNINGS_MAX: usize = 5;
@@ -74,9 +74,9 @@ impl Settings {
 
     /// The hosts whose last order has failed, whose certificate has expired, or that can't be ordered for.
     pub fn warnings(&self, node: &str, catalog: &Catalog, front: &FrontendTls) -> Vec<Warning> {
-        if catalog.format() < ISOLATION_FORMAT && catalog.format_supported() < ISOLATION_FORMAT {
+        if catalog.format() < ACME_FORMAT && catalog.format_supported() < ACME_FORMAT {
             return vec![Warning {
-                what: format!("ACME certificates need the stored format {ISOLATION_FORMAT}"),
+                what: format!("ACME certificates need the stored format {ACME_FORMAT}"),
                 cure: "upgrade all nodes, and remove cluster.max_format".to_owned(),
                 is_problem: false,
             }];

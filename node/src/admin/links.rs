@@ -47,7 +47,7 @@ impl Context {
                 self.advice()
             ))
         })?;
-        if is_local && catalog.format() < pontoon_raft::machine::SCHEDULER_FORMAT {
+        if is_local && catalog.format() < pontoon_proto::format::ADMIN_FORMAT {
             return Err(Status::failed_precondition(
                 "until all nodes are upgraded, a link needs an admin key: give --endpoint and --token-file",
             ));
@@ -90,7 +90,7 @@ impl Context {
         };
         check_subject(&subject)?;
         let function = function(&catalog, key.map(AsRef::as_ref), &request.function)?;
-        if base.orders_certificates && catalog.format() >= pontoon_raft::machine::ISOLATION_FORMAT {
+        if base.orders_certificates && catalog.format() >= pontoon_proto::format::ACME_FORMAT {
             self.await_certificate(base, function).await?;
         }
         let token = SessionToken {

@@ -3,11 +3,11 @@
 
 use super::{Context, GROUP_WAIT};
 use pontoon_proto::admin as pb;
+use pontoon_proto::format::CLAIMS_FORMAT;
 use pontoon_proto::id::{FunctionId, RequestId};
 use pontoon_proto::peer::ClosesRequest;
 use pontoon_raft::catalog::command::Command;
 use pontoon_raft::directory::command::{self as directory, Reply};
-use pontoon_raft::machine::SCHEDULER_FORMAT;
 use tonic::Status;
 
 /// The maximum number of ids in the error for an ambiguous name.
@@ -63,7 +63,7 @@ impl Context {
         let catalog = self.catalog();
         let Some(lock) = catalog
             .name_region(function)
-            .filter(|_| catalog.format() < SCHEDULER_FORMAT)
+            .filter(|_| catalog.format() < CLAIMS_FORMAT)
         else {
             return Ok(None);
         };

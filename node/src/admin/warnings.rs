@@ -4,13 +4,13 @@
 use super::{Context, FunctionStatus, function_statuses, trust};
 use pontoon_ctl::node_config::{AGREED_SETTINGS, CLUSTER_HOST};
 use pontoon_proto::admin as pb;
+use pontoon_proto::format::FORMAT;
 use pontoon_proto::peer::NodeState;
 use pontoon_proxy::health::Problem;
 use pontoon_raft::catalog::command::VersionState;
 use pontoon_raft::catalog::{Catalog, Claim, base_name};
 use pontoon_raft::directory::command::DrainReason;
 use pontoon_raft::directory::worker::Worker;
-use pontoon_raft::machine::FORMAT;
 use pontoon_raft::outlook;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -6,13 +6,13 @@ use super::write::unknown;
 use super::{Context, GROUP_WAIT, view};
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
+use pontoon_proto::format::ACCESS_FORMAT;
 use pontoon_proto::id::{KeyId, VersionId, WorkerId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::KeyKind;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Command, DrainReason};
 use pontoon_raft::group::Group;
-use pontoon_raft::machine::ACCESS_FORMAT;
 use tonic::Status;
 
 /// The number of workers that the error for an ambiguous name lists.

@@ -1,10 +1,11 @@
 //! Periodically records in the catalog when each API key was last used.
 
 use pontoon_net::clock;
+use pontoon_proto::format::SETTINGS_FORMAT;
 use pontoon_proto::id::KeyId;
 use pontoon_proxy::auth::key_uses::KeyUses;
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{Command, KeyTimes, SETTINGS_FORMAT};
+use pontoon_raft::catalog::command::{Command, KeyTimes};
 use pontoon_raft::cluster::Cluster;
 use std::sync::Arc;
 use std::time::Duration;

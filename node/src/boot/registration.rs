@@ -7,12 +7,12 @@ use crate::admin;
 use crate::config::Config;
 use pontoon_net::log::RepeatFilter;
 use pontoon_net::{clock, random};
+use pontoon_proto::format::ACCESS_FORMAT;
 use pontoon_proto::id::{NodeBoot, NodeId};
 use pontoon_proxy::peer::{PeerAddress, Peers};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command, Incarnation, Node, NodeStatus, Reply};
 use pontoon_raft::cluster::Cluster;
-use pontoon_raft::machine::ACCESS_FORMAT;
 use pontoon_raft::member::FolderId;
 use pontoon_raft::wakes;
 use std::collections::BTreeMap;
@@ -330,8 +330,8 @@ fn places(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pontoon_proto::format::FORMAT;
     use pontoon_proto::id::RegionId;
-    use pontoon_raft::machine::FORMAT;
 
     const FOLDER: FolderId = [2; 16];
 

@@ -8,12 +8,12 @@ use pontoon_net::tls::Tls;
 use pontoon_net::tls::explain::date;
 use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_net::tls::renewal::Renews;
+use pontoon_proto::format::FORMAT;
 use pontoon_proto::peer::Warning;
 use pontoon_proxy::auth::nvcf::{Authority, Expiry};
 use pontoon_proxy::peer::{Detour, Peers};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::Node;
-use pontoon_raft::machine::FORMAT;
 use std::path::Path;
 
 const DAY: u64 = 24 * 60 * 60;

@@ -15,7 +15,7 @@ use pontoon_proto::admin::{
     EvictWorkerRequest, GetClusterRequest, Group, ListGroupsRequest, ListKeysRequest,
     ListNodesRequest, ListVersionsRequest, ListWorkersRequest, VersionPolicy,
 };
-use pontoon_raft::machine::FORMAT;
+use pontoon_proto::format::FORMAT;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tonic::metadata::{Ascii, MetadataValue};

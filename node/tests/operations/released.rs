@@ -11,7 +11,7 @@
 use crate::support::cluster::{Cluster, PONTOON, RECOVERED_WITHIN, folder};
 use crate::support::worker::text;
 use crate::support::{cli, groups, turn, wait};
-use pontoon_raft::machine::FORMAT;
+use pontoon_proto::format::FORMAT;
 use serde_json::{Value, json};
 use std::fs;
 use std::path::Path;

@@ -6,8 +6,8 @@
 use super::reply::Reply;
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
-use crate::machine::{ISOLATION_FORMAT, SCHEDULER_FORMAT};
 use imbl::OrdMap;
+use pontoon_proto::format::{ACME_FORMAT, ACME_RENEWAL_FORMAT};
 use pontoon_proto::id::FunctionId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -161,15 +161,15 @@ impl Acme {
 
 impl Catalog {
     pub(super) fn acme_step(&mut self, name: String, step: Step) -> Outcome {
-        self.in_format(ISOLATION_FORMAT, "ACME certificates need")?;
+        self.in_format(ACME_FORMAT, "ACME certificates need")?;
         valid::filled("a host", &name)?;
         if matches!(
             step,
             Step::RetryAfter(_) | Step::Renew | Step::Drop { .. } | Step::Restore(..)
         ) {
-            self.in_format(SCHEDULER_FORMAT, "this change of a certificate needs")?;
+            self.in_format(ACME_RENEWAL_FORMAT, "this change of a certificate needs")?;
         }
-        let has_renewing = self.format() >= SCHEDULER_FORMAT;
+        let has_renewing = self.format() >= ACME_RENEWAL_FORMAT;
         let known = self.records.acme.hosts.get(&name);
         let mut host = known.map(|host| Host::clone(host)).unwrap_or_default();
         let mut renewing = self.records.acme.renewing(&name);

@@ -3,7 +3,7 @@
 use super::command::{KeyKind, Reply};
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
-use crate::machine::ISOLATION_FORMAT;
+use pontoon_proto::format::ALLOW_FORMAT;
 use pontoon_proto::id::KeyId;
 
 /// The maximum number of rules of one key.
@@ -73,7 +73,7 @@ impl Catalog {
         rules: Vec<String>,
         actor: &str,
     ) -> Outcome {
-        self.in_format(ISOLATION_FORMAT, "allowed methods and paths need")?;
+        self.in_format(ALLOW_FORMAT, "allowed methods and paths need")?;
         let is_client = |kind: &KeyKind| matches!(kind, KeyKind::Client { .. });
         if !self.key(key).is_some_and(|key| is_client(&key.kind)) {
             return Err(Reply::NotFound(format!("there is no client key {key}")));

@@ -1,8 +1,9 @@
 //! The catalog's audit trail: records who made each admin write and from where, and keeps the newest 1,000 entries.
 
 use super::Catalog;
-use super::command::{Command, Effect, Origin, Reply, SETTINGS_FORMAT};
+use super::command::{Command, Effect, Origin, Reply};
 use crate::machine::{Clock, Machine as _};
+use pontoon_proto::format::SETTINGS_FORMAT;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 

@@ -1,13 +1,12 @@
 //! Checks the catalog's invariants, and compares its indexes with a full scan of the records.
 
 use super::audit::AUDIT_MAX;
-use super::command::{
-    KeyKind, LIMITS_FORMAT, Limit, Limited, Node, NodeStatus, ROUTES_FORMAT, Region, RegionPolicy,
-    SETTINGS_FORMAT, SHARES_FORMAT,
-};
+use super::command::{KeyKind, Limit, Limited, Node, NodeStatus, Region, RegionPolicy};
 use super::limit::LIMITS_MAX;
 use super::{Catalog, Indexes, Routing};
-use crate::machine::ACCESS_FORMAT;
+use pontoon_proto::format::{
+    ACCESS_FORMAT, LIMITS_FORMAT, ROUTES_FORMAT, SETTINGS_FORMAT, SHARES_FORMAT,
+};
 use std::sync::Arc;
 
 /// Checks all invariants. The error names the first that is violated.

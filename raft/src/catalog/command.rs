@@ -13,7 +13,6 @@ pub use super::reply::Reply;
 pub use super::setting::Setting;
 pub use super::token_secret::TokenSecret;
 pub use super::trust_rules::{Restrictions, SigningKeys, TrustRules};
-pub use crate::machine::{LIMITS_FORMAT, SETTINGS_FORMAT};
 use crate::member::{FolderId, Survive, TimingProfile};
 use pontoon_proto::id::{
     FunctionId, GroupId, KeyId, NodeId, RegionId, TenantId, VersionId, WorkerId,
@@ -127,7 +126,7 @@ pub enum Command {
         /// A description of the step.
         what: String,
     },
-    /// Sets or removes the limit on new sessions of a tenant or version. Needs [`LIMITS_FORMAT`].
+    /// Sets or removes the limit on new sessions of a tenant or version. Needs [`LIMITS_FORMAT`](pontoon_proto::format::LIMITS_FORMAT).
     SetLimit {
         /// The tenant or version.
         of: Limited,
@@ -137,7 +136,7 @@ pub enum Command {
         actor: String,
     },
     /// Sets the weights that split a function's calls between its versions, for calls that name no version. Needs
-    /// [`ROUTES_FORMAT`].
+    /// [`ROUTES_FORMAT`](pontoon_proto::format::ROUTES_FORMAT).
     SetWeights {
         /// The function.
         function: FunctionId,
@@ -146,7 +145,7 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Sets the regions in which a version's sessions may be opened. Needs [`ROUTES_FORMAT`].
+    /// Sets the regions in which a version's sessions may be opened. Needs [`ROUTES_FORMAT`](pontoon_proto::format::ROUTES_FORMAT).
     SetSpill {
         /// The version.
         version: VersionId,
@@ -155,14 +154,14 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Adds an audit entry for an operator's action on a process, which changes no record. Needs [`RECORDS_FORMAT`].
+    /// Adds an audit entry for an operator's action on a process, which changes no record. Needs [`RECORDS_FORMAT`](pontoon_proto::format::RECORDS_FORMAT).
     Record {
         /// A description of the action, of at most [`RECORD_MAX`] bytes.
         what: String,
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Shares a function with another tenant, or stops sharing it. Needs [`SHARES_FORMAT`].
+    /// Shares a function with another tenant, or stops sharing it. Needs [`SHARES_FORMAT`](pontoon_proto::format::SHARES_FORMAT).
     SetShare {
         /// The function.
         function: FunctionId,
@@ -173,7 +172,7 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Sets a numeric setting that is stored beside its record. Needs [`SETTINGS_FORMAT`].
+    /// Sets a numeric setting that is stored beside its record. Needs [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT).
     Set {
         /// The setting, with the id of its record.
         setting: Setting,
@@ -182,12 +181,12 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Applies several commands atomically. Needs [`SETTINGS_FORMAT`].
+    /// Applies several commands atomically. Needs [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT).
     All(Vec<Command>),
-    /// Restarts the catalog from one node's replica, and raises the format to [`SETTINGS_FORMAT`]. Entries that this replica
+    /// Restarts the catalog from one node's replica, and raises the format to [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT). Entries that this replica
     /// lacks are lost.
     Recover(Recovery),
-    /// Makes a new version stateless: its calls have no sessions. Needs [`SETTINGS_FORMAT`].
+    /// Makes a new version stateless: its calls have no sessions. Needs [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT).
     SetStateless {
         /// The version.
         version: VersionId,
@@ -196,16 +195,16 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Wraps a command with its origin, for the audit trail. Needs [`SETTINGS_FORMAT`].
+    /// Wraps a command with its origin, for the audit trail. Needs [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT).
     By {
         /// When it was proposed, and by whom.
         origin: Origin,
         /// The command to apply.
         command: Box<Command>,
     },
-    /// Records when keys were created and last used. Not audited. Needs [`SETTINGS_FORMAT`].
+    /// Records when keys were created and last used. Not audited. Needs [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT).
     KeyTimes(Vec<(KeyId, KeyTimes)>),
-    /// Renames a tenant, function or version, which keeps its id. Needs [`SETTINGS_FORMAT`].
+    /// Renames a tenant, function or version, which keeps its id. Needs [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT).
     Rename {
         /// The record to rename. Versions have names from format 7 on.
         entity: Entity,
@@ -214,14 +213,14 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Deletes a tenant, function or version that nothing depends on. Needs [`SETTINGS_FORMAT`].
+    /// Deletes a tenant, function or version that nothing depends on. Needs [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT).
     Delete {
         /// The record to delete.
         entity: Entity,
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Adds or removes a trust, which lets an external party authenticate callers for a tenant. Needs [`SETTINGS_FORMAT`].
+    /// Adds or removes a trust, which lets an external party authenticate callers for a tenant. Needs [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT).
     SetTrust {
         /// The issuer or account.
         party: TrustedParty,
@@ -232,7 +231,7 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Changes the rules of a trust; from format [`ACCESS_FORMAT`](crate::machine::ACCESS_FORMAT) on.
+    /// Changes the rules of a trust; from format [`ACCESS_FORMAT`](pontoon_proto::format::ACCESS_FORMAT) on.
     SetTrustRules {
         /// The trust.
         party: TrustedParty,
@@ -243,7 +242,7 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Records the catalog incarnation, unless it is set. Needs [`ACCESS_FORMAT`](crate::machine::ACCESS_FORMAT).
+    /// Records the catalog incarnation, unless it is set. Needs [`ACCESS_FORMAT`](pontoon_proto::format::ACCESS_FORMAT).
     SetIncarnation(Incarnation),
     /// Sets the interface of a new version. This and the following commands need format 7 too.
     SetInterface {
@@ -431,15 +430,6 @@ pub struct Held {
     pub region: u16,
 }
 
-/// The first entry format with shared functions.
-pub const SHARES_FORMAT: u16 = 4;
-
-/// The first entry format in which a removed initial member rejoins with an unused life.
-pub const LIVES_FORMAT: u16 = 4;
-
-/// The first entry format with weights and regions of versions.
-pub const ROUTES_FORMAT: u16 = 3;
-
 /// The regions in which a version's sessions may be opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RegionPolicy {
@@ -451,9 +441,6 @@ pub enum RegionPolicy {
     /// Only these regions, tried in this order.
     Only(Vec<RegionId>),
 }
-
-/// The first entry format with audit entries for operators' actions on processes.
-pub const RECORDS_FORMAT: u16 = 3;
 
 /// Maximum length of such an entry, in bytes. A verb and a node's name take 100.
 pub const RECORD_MAX: usize = 256;

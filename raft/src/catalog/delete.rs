@@ -1,10 +1,9 @@
 //! The catalog commands that rename and delete tenants, functions and versions. A record can be deleted only if nothing depends
 //! on it.
 
-use super::command::{
-    Entity, Function, Key, KeyKind, Limited, Reply, SETTINGS_FORMAT, Setting, Tenant,
-};
+use super::command::{Entity, Function, Key, KeyKind, Limited, Reply, Setting, Tenant};
 use super::{Catalog, Outcome, valid};
+use pontoon_proto::format::SETTINGS_FORMAT;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use std::fmt::Display;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 use super::command::{Function, Reply, Version, VersionState};
 use super::tenant::taken;
 use super::{Catalog, Outcome, valid};
-use crate::machine::ISOLATION_FORMAT;
+use pontoon_proto::format::ISOLATION_FORMAT;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use std::sync::Arc;
 

@@ -3,10 +3,12 @@
 //! The entry format in the settings determines which parts follow the first one. So until its format is raised, a catalog is
 //! encoded exactly as older builds encode it, and they can read it.
 
-use super::command::{LIMITS_FORMAT, ROUTES_FORMAT, SETTINGS_FORMAT, SHARES_FORMAT};
 use super::models::Remembered;
 use super::{Catalog, Indexes, Records};
-use crate::machine::{ACCESS_FORMAT, ISOLATION_FORMAT, SCHEDULER_FORMAT};
+use pontoon_proto::format::{
+    ACCESS_FORMAT, ISOLATION_FORMAT, LIMITS_FORMAT, REMEMBERED_MODELS_FORMAT, ROUTES_FORMAT,
+    SETTINGS_FORMAT, SHARES_FORMAT,
+};
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::ser::SerializeTuple as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -49,7 +51,7 @@ fn has_epochs(records: &Records) -> bool {
 
 /// Whether the remembered models of each version with models, and the state of renewals, follow the ACME records.
 fn has_remembered(records: &Records) -> bool {
-    records.settings.format >= SCHEDULER_FORMAT
+    records.settings.format >= REMEMBERED_MODELS_FORMAT
 }
 
 impl From<Catalog> for Image {

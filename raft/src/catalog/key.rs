@@ -1,10 +1,10 @@
 //! The catalog commands that create and revoke API keys, and record when they were used. Only the hash of a key's secret is
 //! stored.
 
-use super::command::{Effect, Key, KeyKind, KeyTimes, Reply, Role, SETTINGS_FORMAT};
+use super::command::{Effect, Key, KeyKind, KeyTimes, Reply, Role};
 use super::tenant::taken;
 use super::{Catalog, Outcome, valid};
-use crate::machine::ACCESS_FORMAT;
+use pontoon_proto::format::{ACCESS_FORMAT, SETTINGS_FORMAT};
 use pontoon_proto::id::KeyId;
 use std::sync::Arc;
 

@@ -3,7 +3,7 @@
 use super::Catalog;
 use super::command::{Command, Key, KeyKind, KeyTimes, Setting};
 use super::version_spec::{is_default, present};
-use crate::machine::{ACCESS_FORMAT, ISOLATION_FORMAT, SETTINGS_FORMAT};
+use pontoon_proto::format::{ACCESS_FORMAT, ALLOW_FORMAT, SETTINGS_FORMAT};
 use pontoon_proto::id::KeyId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -170,7 +170,7 @@ impl KeySpec {
             allow,
         } = self;
         if !allow.is_empty() {
-            ISOLATION_FORMAT
+            ALLOW_FORMAT
         } else if *may_mint {
             ACCESS_FORMAT
         } else {

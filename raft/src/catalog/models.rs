@@ -7,8 +7,8 @@
 use super::command::{Api, Reply};
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
-use crate::machine::{ISOLATION_FORMAT, SCHEDULER_FORMAT};
 use imbl::OrdMap;
+use pontoon_proto::format::{MODELS_FORMAT, REMEMBERED_MODELS_FORMAT};
 use pontoon_proto::id::{VersionId, WorkerId};
 use pontoon_proto::{MODEL_LIST_BYTES_MAX, MODEL_NAME_MAX, MODELS_MAX};
 use serde::{Deserialize, Serialize};
@@ -38,7 +38,7 @@ pub type ModelList = Option<Arc<[Model]>>;
 pub struct Models {
     only: Arc<[String]>,
     by_worker: OrdMap<WorkerId, ModelList>,
-    /// From [`SCHEDULER_FORMAT`] on, in a later part of the catalog's image.
+    /// From [`REMEMBERED_MODELS_FORMAT`] on, in a later part of the catalog's image.
     #[serde(skip)]
     pub(super) remembered: Remembered,
 }
@@ -190,7 +190,7 @@ impl Catalog {
         only: Vec<String>,
         actor: &str,
     ) -> Outcome {
-        self.in_format(ISOLATION_FORMAT, "models need")?;
+        self.in_format(MODELS_FORMAT, "models need")?;
         let api = self.interface(version).and_then(|interface| interface.api);
         ensure(api == Some(Api::Openai), || {
             "models need a version with the API openai".to_owned()
@@ -312,7 +312,7 @@ impl Catalog {
     }
 
     fn models_to_change(&self, version: VersionId) -> Result<Models, Reply> {
-        self.in_format(SCHEDULER_FORMAT, "remembered models need")?;
+        self.in_format(REMEMBERED_MODELS_FORMAT, "remembered models need")?;
         let models = self.models(version).map(|models| Models::clone(models));
         models.ok_or_else(|| Reply::NotFound(format!("version {version} has no models")))
     }

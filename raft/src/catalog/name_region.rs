@@ -9,7 +9,7 @@
 use super::command::{RegionPolicy, Reply, VersionState};
 use super::recovery::FOUNDED;
 use super::{Catalog, Outcome};
-use crate::machine::{ACCESS_FORMAT, ISOLATION_FORMAT, SCHEDULER_FORMAT};
+use pontoon_proto::format::{ACCESS_FORMAT, CLAIMS_FORMAT, ISOLATION_FORMAT};
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
 use serde::{Deserialize, Serialize};
 
@@ -91,7 +91,7 @@ impl Catalog {
     ) -> Outcome {
         let function = self
             .version(version)
-            .filter(|_| !self.stateless(version) && self.format() < SCHEDULER_FORMAT)
+            .filter(|_| !self.stateless(version) && self.format() < CLAIMS_FORMAT)
             .map(|version| version.function);
         let Some(lock) = function.and_then(|function| self.name_region(function)) else {
             return Ok(());
@@ -110,7 +110,7 @@ impl Catalog {
     pub(super) fn renew_names(&mut self, region: RegionId) {
         let locks = self.records.routing.name_regions.clone();
         for (function, lock) in locks {
-            if self.format() >= SCHEDULER_FORMAT && lock.region == region && !lock.released {
+            if self.format() >= CLAIMS_FORMAT && lock.region == region && !lock.released {
                 self.lock(function, region, 0);
             }
         }
@@ -141,7 +141,7 @@ impl Catalog {
 
     /// The regions that can hold a function's names. Before format 9, all its active versions with sessions must allow them.
     pub fn name_regions(&self, function: FunctionId) -> Vec<RegionId> {
-        if self.format() >= SCHEDULER_FORMAT {
+        if self.format() >= CLAIMS_FORMAT {
             return self.regions().map(|region| region.number).collect();
         }
         if let Some(only) = self.only_region(function) {

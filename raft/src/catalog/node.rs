@@ -1,11 +1,10 @@
 //! The catalog's node records: admits and registers nodes, marks them as dead, and removes them.
 
 use super::audit::CLUSTER;
-use super::command::{
-    Admission, Effect, FirstVoter, LIVES_FORMAT, Node, NodeStatus, Region, Reply, Skipped,
-};
+use super::command::{Admission, Effect, FirstVoter, Node, NodeStatus, Region, Reply, Skipped};
 use super::{Catalog, Outcome, valid};
 use crate::member::boot_before;
+use pontoon_proto::format::LIVES_FORMAT;
 use pontoon_proto::id::{NodeBoot, NodeId, RegionId};
 use std::sync::Arc;
 

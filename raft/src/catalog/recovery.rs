@@ -3,8 +3,9 @@
 //! Entries beyond the end of that replica are lost, including the node numbers, lives and region numbers that they assigned. To
 //! keep numbers unique, a recovery skips ahead in each of them, and its generation encodes the node that it started from.
 
-use super::command::{Recovery, Reply, SETTINGS_FORMAT, Setting, Skipped};
+use super::command::{Recovery, Reply, Setting, Skipped};
 use super::{Catalog, Outcome, Region};
+use pontoon_proto::format::SETTINGS_FORMAT;
 use pontoon_proto::id::NodeId;
 
 /// Node numbers that a recovery skips: more than can have joined since the replica was last in sync.

@@ -2,9 +2,10 @@
 //!
 //! The catalog only stores the rules. The entry node applies them.
 
-use super::command::{ROUTES_FORMAT, RegionPolicy, Reply, VersionState};
+use super::command::{RegionPolicy, Reply, VersionState};
 use super::valid::ensure;
 use super::{Catalog, Outcome};
+use pontoon_proto::format::ROUTES_FORMAT;
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
 use std::sync::Arc;
 

@@ -7,10 +7,9 @@ use super::entities::{KeyKind, Skipped};
 use super::reply::Reply;
 use super::valid::{SPAN_MS_MAX, ensure};
 use super::{Catalog, Outcome};
-use crate::machine::SCHEDULER_FORMAT;
-use crate::machine::{
-    ACCESS_FORMAT, GRACE_DEFAULT, GRACE_MAX, GRACE_MIN, ISOLATION_FORMAT, LIMITS_FORMAT,
-    SETTINGS_FORMAT, SLOTS_MAX,
+use crate::machine::{GRACE_DEFAULT, GRACE_MAX, GRACE_MIN, SLOTS_MAX};
+use pontoon_proto::format::{
+    ACCESS_FORMAT, ISOLATION_FORMAT, LIMITS_FORMAT, SCHEDULER_FORMAT, SETTINGS_FORMAT,
 };
 use pontoon_proto::id::{KeyId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};

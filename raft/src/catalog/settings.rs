@@ -2,10 +2,10 @@
 //! and the autopilot switch.
 
 use super::audit::CLUSTER;
-use super::command::{Incarnation, RECORD_MAX, RECORDS_FORMAT, Reply};
+use super::command::{Incarnation, RECORD_MAX, Reply};
 use super::{Catalog, Outcome};
-use crate::machine::{ACCESS_FORMAT, FORMAT};
 use crate::member::TimingProfile;
+use pontoon_proto::format::{ACCESS_FORMAT, FORMAT, RECORDS_FORMAT};
 use serde::{Deserialize, Serialize};
 
 /// The settings of a cluster.

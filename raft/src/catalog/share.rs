@@ -3,9 +3,10 @@
 //! A session opened with a guest's key belongs to the guest: it counts against the guest's limits and share of the queue, and
 //! no other tenant can resume it. Workers, worker keys and versions stay with the owner.
 
-use super::command::{Reply, SHARES_FORMAT};
+use super::command::Reply;
 use super::valid::ensure;
 use super::{Catalog, Outcome};
+use pontoon_proto::format::SHARES_FORMAT;
 use pontoon_proto::id::{FunctionId, TenantId};
 
 /// Maximum number of a function's guests. A share is 32 bytes, and a list of functions shows them all:

@@ -1,8 +1,9 @@
 //! Marks a version as stateless in the catalog, so that its calls have no sessions, and stores the affinity header that selects
 //! their worker.
 
-use super::command::{Reply, SETTINGS_FORMAT};
+use super::command::Reply;
 use super::{Catalog, Outcome, valid};
+use pontoon_proto::format::SETTINGS_FORMAT;
 use pontoon_proto::id::VersionId;
 
 impl Catalog {

@@ -3,10 +3,10 @@
 //!
 //! Each party maps to exactly one tenant, so a caller's tenant is never ambiguous.
 
-use super::command::{Reply, Restrictions, SETTINGS_FORMAT, SigningKeys, TrustRules, TrustedParty};
+use super::command::{Reply, Restrictions, SigningKeys, TrustRules, TrustedParty};
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
-use crate::machine::ACCESS_FORMAT;
+use pontoon_proto::format::{ACCESS_FORMAT, SETTINGS_FORMAT};
 use pontoon_proto::id::TenantId;
 use std::ops::Bound;
 use std::sync::{Arc, LazyLock};

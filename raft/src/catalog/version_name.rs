@@ -2,7 +2,7 @@
 
 use super::command::Reply;
 use super::{Catalog, Outcome, valid};
-use crate::machine::ACCESS_FORMAT;
+use pontoon_proto::format::ACCESS_FORMAT;
 use pontoon_proto::id::{FunctionId, VersionId};
 use uuid::Uuid;
 

@@ -8,9 +8,8 @@ use super::command::{
     Command, Entity, Interface, Limit, LimitChange, Limited, PolicyChange, RegionPolicy,
     SessionKey, Setting, Version, VersionPolicy, VersionState,
 };
-use crate::machine::{
-    ACCESS_FORMAT, GRACE_DEFAULT, ISOLATION_FORMAT, SCHEDULER_FORMAT, SETTINGS_FORMAT,
-};
+use crate::machine::GRACE_DEFAULT;
+use pontoon_proto::format::{ACCESS_FORMAT, ISOLATION_FORMAT, SCHEDULER_FORMAT, SETTINGS_FORMAT};
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
 use serde::{Deserialize, Serialize};
 
@@ -494,7 +493,8 @@ impl Regions {
 mod tests {
     use super::*;
     use crate::catalog::command::{Function, Rate, Reply, Tenant};
-    use crate::machine::{Clock, FORMAT, Machine as _};
+    use crate::machine::{Clock, Machine as _};
+    use pontoon_proto::format::FORMAT;
     use pontoon_proto::id::TenantId;
 
     fn apply(catalog: &mut Catalog, command: Command) {

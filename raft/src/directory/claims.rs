@@ -8,8 +8,8 @@
 use super::command::{Binding, Claim, EndReason, Name, NameClaim, Owner, Reply};
 use super::names::Scoped;
 use super::{Directory, Step};
-use crate::machine::SCHEDULER_FORMAT;
 use imbl::OrdMap;
+use pontoon_proto::format::CLAIMS_FORMAT;
 use pontoon_proto::id::RequestId;
 use std::sync::Arc;
 
@@ -80,7 +80,7 @@ impl Step<'_> {
             .get(&id)
             .and_then(|session| session.binding());
         let access = &mut self.state.access;
-        if self.state.format >= SCHEDULER_FORMAT
+        if self.state.format >= CLAIMS_FORMAT
             && matches!(reason, EndReason::Preempted | EndReason::Expired)
             && let Some(name) = access.names.of(id)
         {

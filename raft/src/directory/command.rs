@@ -111,7 +111,7 @@ pub enum Command {
         /// The worker.
         worker: WorkerId,
     },
-    /// Like `Leave`, with details of how the client left. From format [`LEFT_FORMAT`](super::session::LEFT_FORMAT) on.
+    /// Like `Leave`, with details of how the client left. From format [`LEFT_FORMAT`](pontoon_proto::format::LEFT_FORMAT) on.
     Depart {
         /// The session.
         id: RequestId,
@@ -123,11 +123,11 @@ pub enum Command {
         leaving: Leaving,
     },
     /// Applies several commands in order, in one entry, and returns the last one's reply. From format
-    /// [`LEFT_FORMAT`](super::session::LEFT_FORMAT) on.
+    /// [`LEFT_FORMAT`](pontoon_proto::format::LEFT_FORMAT) on.
     All(Vec<Command>),
     /// See [`super::released`].
     Share(Wrapper<Vec<VersionId>>),
-    /// See [`super::released`]. This and the following commands need format [`ACCESS_FORMAT`](crate::machine::ACCESS_FORMAT).
+    /// See [`super::released`]. This and the following commands need format [`ACCESS_FORMAT`](pontoon_proto::format::ACCESS_FORMAT).
     Own(Wrapper<(RequestId, Owner)>),
     /// Runs an `AttachWorker` with the worker's key and health, so that no waiting open is bound in between.
     Admit {
@@ -205,9 +205,9 @@ pub enum Command {
     Pack(Wrapper<()>),
     /// See [`super::released`].
     WithCredential(Wrapper<(RequestId, Credential)>),
-    /// An open with options; from format [`ISOLATION_FORMAT`](crate::machine::ISOLATION_FORMAT) on. Build it with [`Command::open`].
+    /// An open with options; from format [`ISOLATION_FORMAT`](pontoon_proto::format::ISOLATION_FORMAT) on. Build it with [`Command::open`].
     OpenWith(Box<(Open, OpenOptions)>),
-    /// An `Admit` with the sidecar's machine; from [`ISOLATION_FORMAT`](crate::machine::ISOLATION_FORMAT) on.
+    /// An `Admit` with the sidecar's machine; from [`ISOLATION_FORMAT`](pontoon_proto::format::ISOLATION_FORMAT) on.
     AdmitFrom {
         /// The `Admit`.
         admit: Box<Command>,
@@ -216,7 +216,7 @@ pub enum Command {
         /// Reject a new worker that has a [twin](super::Directory::twin).
         exclusive: bool,
     },
-    /// An open that considers the health of workers; from [`SCHEDULER_FORMAT`](crate::machine::SCHEDULER_FORMAT) on, like all
+    /// An open that considers the health of workers; from [`SCHEDULER_FORMAT`](pontoon_proto::format::SCHEDULER_FORMAT) on, like all
     /// later commands.
     OpenRanked(Box<RankedOpen>),
     /// Replaces the ranking that applies to a node's waiting opens.
@@ -336,9 +336,9 @@ pub struct OpenOptions {
     pub opened_by: Option<Owner>,
     /// The caller's credential.
     pub credential: Option<Credential>,
-    /// The key that signs the application's session ids. Formats before [`ISOLATION_FORMAT`](crate::machine::ISOLATION_FORMAT) drop it.
+    /// The key that signs the application's session ids. Formats before [`ISOLATION_FORMAT`](pontoon_proto::format::ISOLATION_FORMAT) drop it.
     pub envelope_key: Option<EnvelopeKey>,
-    /// The caller, for its turn in the queue and its limit. Formats before [`ISOLATION_FORMAT`](crate::machine::ISOLATION_FORMAT) drop it.
+    /// The caller, for its turn in the queue and its limit. Formats before [`ISOLATION_FORMAT`](pontoon_proto::format::ISOLATION_FORMAT) drop it.
     pub user: Option<User>,
 }
 

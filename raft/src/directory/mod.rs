@@ -47,6 +47,7 @@ use due::Due;
 use image::Image;
 use imbl::OrdMap;
 use index::Indexes;
+use pontoon_proto::format::SHARED_FORMAT;
 use pontoon_proto::id::{NodeId, RegionId, RequestId, WorkerId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -61,10 +62,6 @@ pub const TOUCHES_MAX: u32 = 1_000;
 /// Touches that every command gets, regardless of earlier commands in its entry: an open needs one for each worker that it
 /// finds without a node. An entry has at most 256 commands.
 const TOUCHES_MIN: u32 = 4;
-
-/// The first entry format in which the commands of an entry share the touch limit. With a limit per command, fifty workers that
-/// die together stall the group for half a second (hazard H-34).
-pub const SHARED_FORMAT: u16 = 5;
 
 /// Maximum number of sessions in one region's directory, queued ones included.
 ///

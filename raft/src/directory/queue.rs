@@ -12,8 +12,9 @@
 
 use super::command::{Binding, Effect, EndReason, Ranking};
 use super::precedence::Precedence;
-use super::session::{LEFT_FORMAT, Session, State, Waiting};
+use super::session::{Session, State, Waiting};
 use super::{Directory, Step};
+use pontoon_proto::format::{LEFT_FORMAT, TURNS_FORMAT, WARY_FORMAT};
 use pontoon_proto::id::{NodeBoot, RequestId, TenantId, VersionId, WorkerId};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,13 +26,6 @@ pub const QUEUE_MAX: u32 = 10_000;
 
 /// Maximum number of waiting opens per tenant and version, so that one tenant's flood leaves room for the others.
 pub const QUEUE_TENANT_MAX: u32 = 1_000;
-
-/// The first entry format in which tenants take turns. Older entries are applied without turns, so that replicas agree during
-/// an upgrade.
-pub const TURNS_FORMAT: u16 = 3;
-
-/// The first entry format in which a worker whose last open got no tunnel is chosen last.
-pub const WARY_FORMAT: u16 = 4;
 
 /// Maximum number of least loaded workers that are searched for one whose last open got a tunnel.
 const WARY_MAX: usize = 16;

@@ -5,7 +5,7 @@
 //! not when they are decoded: a leader must log a forwarded command in the form that its oldest follower reads.
 
 use super::command::{Command, Open, OpenOptions, Wrapper};
-use crate::machine::ISOLATION_FORMAT;
+use pontoon_proto::format::ISOLATION_FORMAT;
 
 impl Command {
     /// The command for an open, in the form that a cluster of this format can read.

@@ -26,8 +26,9 @@ pub use super::command::Leaving;
 use super::command::{Binding, EndReason, Reply};
 use super::precedence::{PREEMPT_AFTER, Precedence};
 use super::{Directory, EndedBoots, Found, Step};
-use crate::machine::{Clock, SCHEDULER_FORMAT};
+use crate::machine::Clock;
 use crate::maps::SortedMap;
+use pontoon_proto::format::{LEFT_FORMAT, SCHEDULER_FORMAT};
 use pontoon_proto::id::{FunctionId, NodeBoot, NodeId, RequestId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -49,10 +50,6 @@ pub const LOST_HOLD_MIN: Duration = Duration::from_secs(10);
 ///
 /// One value serves both, so that the tombstone of a cancel exists for as long as its `Open` could still be applied.
 pub const TOMBSTONE: Duration = Duration::from_secs(60);
-
-/// The first entry format in which a left session becomes preemptible, and lives until its slot is taken. Older entries are
-/// applied as older builds apply them.
-pub const LEFT_FORMAT: u16 = 6;
 
 /// How long a session can still be resumed after its window, if no open needs its slot.
 pub const KEPT: Duration = Duration::from_secs(600);
@@ -97,7 +94,7 @@ pub enum State {
     /// It has a worker and no connection.
     Held(Binding, Hold),
     /// It waits for a slot as the first open of a tenant that was served before. The number is the tenant's turn, from the same
-    /// counter as [`Waiting::arrival`]. Only from [`TURNS_FORMAT`](super::queue::TURNS_FORMAT) on.
+    /// counter as [`Waiting::arrival`]. Only from [`TURNS_FORMAT`](pontoon_proto::format::TURNS_FORMAT) on.
     Next(Waiting, u64),
     /// Like `Bound`, with history that matters when it is left. Only from [`LEFT_FORMAT`] on.
     Again(Binding, Past),

@@ -1,6 +1,7 @@
 //! The harness for whole clusters in one process, whose nodes bootstrap, join, die, and lose their disks.
 
 use super::{CLUSTER, LONG, Net, Port, Turn, eventually, simulated_store, turn};
+use pontoon_proto::format::FORMAT;
 use pontoon_proto::id::{GroupId, NodeBoot, NodeId, RegionId, RequestId};
 use pontoon_raft::catalog::command::{self as catalog, Admission, Node, NodeStatus};
 use pontoon_raft::cluster::{Cluster, Member, Options};
@@ -8,7 +9,6 @@ use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Command, Reply};
 use pontoon_raft::group::{Group, ProposeError, Timing};
 use pontoon_raft::identity::Identity;
-use pontoon_raft::machine::FORMAT;
 use pontoon_raft::machine::Machine;
 use pontoon_raft::member::Survive;
 use pontoon_raft::store::memory::SimulatedDisk;

@@ -96,9 +96,10 @@ pub(crate) fn candidates(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pontoon_proto::format::ROUTES_FORMAT;
     use pontoon_proto::id::{NodeId, TenantId};
     use pontoon_raft::catalog::command::{
-        Command, FirstVoter, Function, ROUTES_FORMAT, Region, Reply, Tenant, VersionPolicy,
+        Command, FirstVoter, Function, Region, Reply, Tenant, VersionPolicy,
     };
     use pontoon_raft::machine::{Clock, Machine as _};
     use pontoon_raft::member::Survive;

@@ -6,12 +6,12 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use pontoon_proto::format::ACME_FORMAT;
 use pontoon_proto::id::{FunctionId, KeyId, RequestId};
 use pontoon_proto::key::TOKEN_PREFIX;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::acme::Step;
 use pontoon_raft::catalog::command::{Command, TokenSecret};
-use pontoon_raft::machine::ISOLATION_FORMAT;
 use prost::Message as _;
 use ring::hmac;
 
@@ -194,7 +194,7 @@ impl LinkBase {
     /// The command that has a certificate ordered for that host, if it needs one and none was requested yet (O-ACM-2).
     pub fn certificate_request(&self, catalog: &Catalog, function: FunctionId) -> Option<Command> {
         // Older nodes can't decode the command.
-        let may_order = self.orders_certificates && catalog.format() >= ISOLATION_FORMAT;
+        let may_order = self.orders_certificates && catalog.format() >= ACME_FORMAT;
         let host = may_order.then(|| self.host(function))?;
         (!catalog.acme().hosts.contains_key(&host)).then_some(Command::Acme {
             host,

@@ -1,9 +1,9 @@
 //! Looks up a worker's version, and the other workers of its models, in the directories and the catalog.
 
 use super::table::Model;
+use pontoon_proto::format::ISOLATION_FORMAT;
 use pontoon_proto::id::{VersionId, WorkerId};
 use pontoon_raft::cluster::Cluster;
-use pontoon_raft::machine::ISOLATION_FORMAT;
 use std::sync::Arc;
 
 /// A worker and its version, by this node's replicas.

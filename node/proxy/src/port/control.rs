@@ -19,6 +19,7 @@ use futures::future::{BoxFuture, OptionFuture};
 use pontoon_net::on_wake::OnWake;
 use pontoon_net::{clock, tasks};
 use pontoon_proto::connect::printable;
+use pontoon_proto::format::{ISOLATION_FORMAT, SCHEDULER_FORMAT};
 use pontoon_proto::id::{NodeBoot, RequestId};
 use pontoon_proto::peer::pass_reply::Outcome;
 use pontoon_proto::worker::refused::Reason;
@@ -30,7 +31,6 @@ use pontoon_proto::worker::{
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Command, DrainReason, EndReason, SidecarInfo};
 use pontoon_raft::directory::worker::Attachment;
-use pontoon_raft::machine::{ISOLATION_FORMAT, SCHEDULER_FORMAT};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,12 +5,12 @@
 use super::directories::Directories;
 use super::hello::AcceptedHello;
 use pontoon_net::{clock, tasks};
+use pontoon_proto::format::REMEMBERED_MODELS_FORMAT;
 use pontoon_proto::id::{NodeId, WorkerId};
 use pontoon_proto::{MODEL_LIST_BYTES_MAX, MODELS_MAX};
 use pontoon_raft::catalog::command::Command;
 use pontoon_raft::catalog::{Model, ModelList, Models, base_name, is_model_name};
 use pontoon_raft::cluster::Cluster;
-use pontoon_raft::machine::SCHEDULER_FORMAT;
 use pontoon_raft::wakes;
 use serde_json::Value;
 use std::sync::Arc;
@@ -73,7 +73,7 @@ impl ModelWatch {
             return;
         }
         // Older formats remember no models, so the lists of dead workers stay until another worker has one.
-        let is_old = directories.format() < SCHEDULER_FORMAT;
+        let is_old = directories.format() < REMEMBERED_MODELS_FORMAT;
         let is_replaced = |id| is_old && (list.is_some() || models.list(id) == Some(&None));
         let gone: Vec<WorkerId> = models
             .workers()
@@ -108,7 +108,7 @@ pub async fn retire_models(cluster: Cluster, directories: Arc<dyn Directories>) 
     loop {
         ticks.tick().await;
         let catalog = cluster.catalog().state();
-        if !cluster.catalog().leads() || catalog.format() < SCHEDULER_FORMAT {
+        if !cluster.catalog().leads() || catalog.format() < REMEMBERED_MODELS_FORMAT {
             continue;
         }
         for (version, models) in catalog.versions_with_models() {

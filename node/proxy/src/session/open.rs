@@ -36,6 +36,7 @@ use placement::Placement;
 use pontoon_net::clock;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::fault::Fault;
+use pontoon_proto::format::SCHEDULER_FORMAT;
 use pontoon_proto::id::{GroupId, NodeBoot, RegionId, RequestId, VersionId};
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{
@@ -43,7 +44,7 @@ use pontoon_raft::directory::command::{
 };
 use pontoon_raft::directory::session::Leaving;
 use pontoon_raft::group::{Group, ProposeError};
-use pontoon_raft::machine::{Machine as _, SCHEDULER_FORMAT};
+use pontoon_raft::machine::Machine as _;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,13 +2,14 @@
 
 use crate::admin::support::{create_key, error_text, single_node, text};
 use pontoon_ctl::exit::Code;
+use pontoon_proto::format::{FORMAT, SETTINGS_FORMAT};
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
 use pontoon_raft::catalog::command::{
     Api, Command, Function, Interface, KeyKind, Limit, Pin, Rate, Reply, Role, SessionKey, Tenant,
     VersionPolicy, VersionState,
 };
 use pontoon_raft::catalog::{Catalog, KeySpec, Regions, VersionSpec};
-use pontoon_raft::machine::{Clock, FORMAT, Machine as _, SETTINGS_FORMAT};
+use pontoon_raft::machine::{Clock, Machine as _};
 use pontoon_sim::{Cluster, Node, Sim, run};
 use serde_json::Value;
 use std::fmt::Debug;

@@ -272,7 +272,7 @@ fn o_wrn_1_health_names_a_held_format_and_settings_that_differ() {
         );
         held.set(
             "cluster.max_format",
-            i64::from(pontoon_raft::machine::FORMAT),
+            i64::from(pontoon_proto::format::FORMAT),
         );
         // This waits for the newest format.
         cluster.start_all().await;

@@ -23,9 +23,9 @@ use futures::StreamExt as _;
 use pontoon_ctl::apply::FILE_MAX;
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
+use pontoon_proto::format::ACCESS_FORMAT;
 use pontoon_proto::grpc::Replies;
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::machine::ACCESS_FORMAT;
 use std::sync::Arc;
 use tonic::{Response, Status, Streaming};
 

@@ -2,10 +2,11 @@
 
 use super::plan::{Options, Plan, plan};
 use super::show::show;
+use pontoon_proto::format::ACCESS_FORMAT;
 use pontoon_proto::id::{FunctionId, RegionId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command, Function, Region, Reply};
-use pontoon_raft::machine::{ACCESS_FORMAT, Machine as _};
+use pontoon_raft::machine::Machine as _;
 use pontoon_raft::member::Survive;
 
 /// Uses every key of the format, in the form that `show` writes. `#N` stands for a hash.

@@ -3,20 +3,20 @@
 //! Limits, policies and similar values use the catalog's own types, whose form never changes. Other settings are fields beside
 //! them. Regions appear by name, because their numbers differ between clusters. A new field needs a new [`FORMAT`].
 
+use pontoon_proto::format::{ACCESS_FORMAT, REMEMBERED_MODELS_FORMAT, SETTINGS_FORMAT};
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use pontoon_raft::catalog::command::VersionState;
 use pontoon_raft::catalog::command::{self, Limit, Limited, TrustRules, TrustedParty};
 use pontoon_raft::catalog::{Catalog, KeyHash, KeySpec, Model, Regions, VersionSpec, base_name};
-use pontoon_raft::machine::{self, ACCESS_FORMAT, SCHEDULER_FORMAT, SETTINGS_FORMAT};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The newest format that this build reads. An export is written in the oldest format that has its settings: 0.2.0 reads 1, 0.3.0
 /// reads 2, and 0.4.0 reads 3.
-const FORMAT: u32 = export_format(machine::FORMAT);
+const FORMAT: u32 = export_format(REMEMBERED_MODELS_FORMAT);
 
-/// Each entry format from [`SETTINGS_FORMAT`] on has its export format, with the same settings.
+/// Each entry format from [`SETTINGS_FORMAT`] to 9 has its export format, with the same settings.
 const fn export_format(entry_format: u16) -> u32 {
     (entry_format - SETTINGS_FORMAT) as u32 + 1
 }
@@ -148,7 +148,7 @@ impl Function {
 fn models(catalog: &Catalog) -> Vec<(VersionId, Model)> {
     let versions = catalog
         .versions_with_models()
-        .filter(|_| catalog.format() >= SCHEDULER_FORMAT);
+        .filter(|_| catalog.format() >= REMEMBERED_MODELS_FORMAT);
     let all = versions.flat_map(|(id, models)| {
         models
             .entries()
@@ -186,7 +186,7 @@ impl Export {
         let formats = (self.versions.iter().map(VersionSpec::format))
             .chain(self.keys.iter().map(KeySpec::format))
             .chain((has_rules || has_aliases).then_some(ACCESS_FORMAT))
-            .chain((!self.models.is_empty()).then_some(SCHEDULER_FORMAT));
+            .chain((!self.models.is_empty()).then_some(REMEMBERED_MODELS_FORMAT));
         export_format(formats.max().unwrap_or(SETTINGS_FORMAT))
     }
 

@@ -18,9 +18,9 @@ use pontoon_ctl::{EXPORT_MAX, aside};
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
 use pontoon_proto::cluster::shown;
+use pontoon_proto::format::SETTINGS_FORMAT;
 use pontoon_proto::grpc::Replies;
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::SETTINGS_FORMAT;
 use std::io;
 use std::path::Path;
 

@@ -2,6 +2,7 @@
 
 use super::file::{Export, Unusable};
 use super::plan::Plan;
+use pontoon_proto::format::FORMAT;
 use pontoon_proto::id::{FunctionId, KeyId, NodeId, RegionId, TenantId, VersionId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
@@ -10,7 +11,7 @@ use pontoon_raft::catalog::command::{
     VersionPolicy, VersionState,
 };
 use pontoon_raft::codec;
-use pontoon_raft::machine::{Clock, FORMAT, Machine as _};
+use pontoon_raft::machine::{Clock, Machine as _};
 use pontoon_raft::member::Survive;
 use uuid::Uuid;
 

@@ -10,10 +10,10 @@ use crate::catalog::command::{
     TrustedParty,
 };
 use crate::catalog::{Catalog, Records};
-use crate::machine::FORMAT;
 use crate::machine::{Machine, flipped, reborn};
 use crate::maps::{ByOwner, SortedMap};
 use imbl::OrdMap;
+use pontoon_proto::format::FORMAT;
 use std::sync::Arc;
 
 /// A catalog with records of every kind.

@@ -3,6 +3,7 @@
 use super::rules::{World, function, refused, region, version};
 use crate::catalog::command::*;
 use crate::machine::{Machine, reborn};
+use pontoon_proto::format::ROUTES_FORMAT;
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
 use uuid::Uuid;
 

@@ -2,7 +2,7 @@
 
 use super::script::{Ask, World, at, session, version, worker};
 use crate::directory::command::{Command, Leaving, OpenOptions, Reply};
-use crate::machine::ACCESS_FORMAT;
+use pontoon_proto::format::ACCESS_FORMAT;
 use pontoon_proto::id::WorkerId;
 use std::collections::BTreeSet;
 

@@ -6,8 +6,9 @@ use crate::directory::TOUCHES_MAX;
 use crate::directory::command::{
     AttachRefusal, Command, DrainReason, Effect, EndReason, Open, Reply,
 };
-use crate::directory::queue::{QUEUE_MAX, QUEUE_TENANT_MAX, WARY_FORMAT};
+use crate::directory::queue::{QUEUE_MAX, QUEUE_TENANT_MAX};
 use crate::machine::{Clock, Machine};
+use pontoon_proto::format::WARY_FORMAT;
 
 #[test]
 fn h_1_a_worker_with_one_slot_attached_twice_carries_one_session() {

@@ -2,8 +2,9 @@
 
 use super::script::{Ask, World, at, session, tenant, version};
 use crate::directory::command::{Command, DrainReason, Effect, EndReason, OpenOptions, Reply};
-use crate::directory::session::{LEFT_FORMAT, Leaving};
+use crate::directory::session::Leaving;
 use crate::machine::{Clock, Machine};
+use pontoon_proto::format::LEFT_FORMAT;
 use std::time::Duration;
 
 /// A clean close: every call has completed, and the version sets no protection.

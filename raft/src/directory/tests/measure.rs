@@ -3,7 +3,8 @@
 use super::script::{Ask, World, at, version, worker};
 use crate::directory::command::{Command, Effect, Reply};
 use crate::directory::session::KEPT;
-use crate::machine::{Clock, FORMAT, Machine};
+use crate::machine::{Clock, Machine};
+use pontoon_proto::format::FORMAT;
 use pontoon_proto::id::FunctionId;
 use std::time::Duration;
 

@@ -8,11 +8,12 @@ use crate::codec::{self, Role};
 use crate::directory::command::Wrapper;
 use crate::directory::command::*;
 use crate::directory::released;
-use crate::directory::session::{LEFT_FORMAT, Leaving};
+use crate::directory::session::Leaving;
 use crate::directory::{Directory, State};
 use crate::golden::{Golden, assert_variant_order};
-use crate::machine::{ACCESS_FORMAT, ISOLATION_FORMAT, Machine};
+use crate::machine::Machine;
 use bytes::Bytes;
+use pontoon_proto::format::{ACCESS_FORMAT, ISOLATION_FORMAT, LEFT_FORMAT};
 use pontoon_proto::id::FunctionId;
 use uuid::Uuid;
 

@@ -5,8 +5,9 @@ use crate::directory::Directory;
 use crate::directory::command::{
     AttachRefusal, Binding, Command, DrainReason, Effect, EndReason, Open, OpenOptions, Reply,
 };
-use crate::directory::session::{LEFT_FORMAT, Leaving};
+use crate::directory::session::Leaving;
 use crate::machine::{Clock, Machine};
+use pontoon_proto::format::LEFT_FORMAT;
 use pontoon_proto::id::{
     FunctionId, NodeBoot, NodeId, RegionId, RequestId, TenantId, VersionId, WorkerId,
 };

@@ -3,7 +3,8 @@
 use super::script::{Ask, World, at, session, tenant, version, worker};
 use crate::directory::command::{Command, EndReason, Leaving, OpenOptions, Owner, Reply, User};
 use crate::directory::queue::QUEUE_TENANT_MAX;
-use crate::machine::{FORMAT, Machine, reborn};
+use crate::machine::{Machine, reborn};
+use pontoon_proto::format::FORMAT;
 
 fn open_as(world: &mut World, tenant: u64, owner: u8, limit: Option<u32>, number: u64) -> Reply {
     let owner = Owner([owner; 16]);

@@ -25,12 +25,13 @@ use pontoon_net::drain::Drain;
 use pontoon_net::socket::TcpStream;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::fault::Fault;
+use pontoon_proto::format::{SETTINGS_FORMAT, SHARES_FORMAT};
 use pontoon_proto::id::{FunctionId, KeyId, RegionId, RequestId, TenantId, VersionId};
 use pontoon_proto::key::{self, KeyClass};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
-    Command, Function, Key, KeyKind, Pin, Reply, SETTINGS_FORMAT, SHARES_FORMAT, Tenant,
-    TrustedParty, Version, VersionPolicy, VersionState,
+    Command, Function, Key, KeyKind, Pin, Reply, Tenant, TrustedParty, Version, VersionPolicy,
+    VersionState,
 };
 use pontoon_raft::machine::{Clock, Machine as _};
 use std::collections::BTreeMap;

@@ -8,13 +8,14 @@ use super::Sessions;
 use crate::admission::{self, CallRequest};
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
+use pontoon_proto::format::{ACCESS_FORMAT, ISOLATION_FORMAT};
 use pontoon_proto::id::{FunctionId, RegionId};
 use pontoon_raft::catalog::command::Command as CatalogCommand;
 use pontoon_raft::catalog::{Catalog, NameRegion};
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Command, Reply};
 use pontoon_raft::group::Group;
-use pontoon_raft::machine::{ACCESS_FORMAT, ISOLATION_FORMAT, Machine};
+use pontoon_raft::machine::Machine;
 use std::time::Duration;
 
 /// How often an open checks whether the last named session of a region without workers has ended.

@@ -3,10 +3,10 @@
 use crate::admission::CallRequest;
 use crate::auth::identity::Reach;
 use pontoon_net::random;
+use pontoon_proto::format::{ACCESS_FORMAT, ISOLATION_FORMAT};
 use pontoon_proto::id::{RegionId, VersionId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::directory::command::{EnvelopeKey, NameClaim, OpenOptions};
-use pontoon_raft::machine::{ACCESS_FORMAT, ISOLATION_FORMAT};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

@@ -10,11 +10,11 @@ use crate::timeouts;
 use futures::future::join_all;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::fault::Fault;
+use pontoon_proto::format::SCHEDULER_FORMAT;
 use pontoon_proto::id::{RegionId, VersionId};
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Binding, Command, EndReason, Ranking};
 use pontoon_raft::group::Group;
-use pontoon_raft::machine::SCHEDULER_FORMAT;
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -221,7 +221,7 @@ impl Directories for Seen {
     async fn propose_to_catalog(&self, _command: pontoon_raft::catalog::command::Command) {}
 
     fn format(&self) -> u16 {
-        pontoon_raft::machine::FORMAT
+        pontoon_proto::format::FORMAT
     }
 
     fn incarnation(&self) -> Option<[u8; 16]> {

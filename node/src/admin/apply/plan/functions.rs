@@ -6,10 +6,10 @@ use crate::admin::apply::fields::{self, Record};
 use crate::admin::apply::file;
 use crate::admin::apply::table::Place;
 use crate::admin::read::names;
+use pontoon_proto::format::SCHEDULER_FORMAT;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use pontoon_raft::catalog::command::{Command, Entity, Function};
 use pontoon_raft::catalog::{SpecError, VersionSpec};
-use pontoon_raft::machine::SCHEDULER_FORMAT;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
