@@ -26,7 +26,13 @@ pub fn process(out: &mut String) {
     );
     sample(out, name, &[("version", env!("CARGO_PKG_VERSION"))], 1.0);
     type Read = fn() -> Option<f64>;
-    let metrics: [(&str, &str, &str, Read); 4] = [
+    let metrics: [(&str, &str, &str, Read); 5] = [
+        (
+            "pontoon_log_lines_dropped_total",
+            "counter",
+            "Log lines that were dropped, because their reader was too slow or had closed.",
+            || Some(crate::log::dropped() as f64),
+        ),
         (
             "process_resident_memory_bytes",
             "gauge",

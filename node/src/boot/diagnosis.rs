@@ -14,7 +14,7 @@ pub(super) fn handler(config: &Config, sources: Arc<OnceLock<Sources>>) -> Diagn
         let Some(sources) = sources.get() else {
             return Vec::new();
         };
-        log::flush();
+
         let file = |name: &str, text: &str| (name.to_owned(), key::hide(text).into_bytes());
         vec![
             file("config.toml", &config),

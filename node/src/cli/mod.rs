@@ -166,7 +166,8 @@ pub fn main() -> ExitCode {
         Err(failure) => {
             // If the output is closed, the exit code still reports the failure.
             let _ = std::io::stdout().write_all(failure.answer.as_bytes());
-            let _ = writeln!(std::io::stderr(), "pontoon: {failure}");
+            pontoon_net::log::print(format_args!("pontoon: {failure}"));
+            pontoon_net::log::flush();
             failure.code.into()
         }
     }

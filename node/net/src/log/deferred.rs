@@ -1,8 +1,8 @@
-//! Deferred logging: a background thread formats and writes lines in batches, so that no call waits for its log line.
+//! Deferred logging: a background thread formats lines in batches, so that no call waits for its log line.
 //!
 //! A deferred line has the time of its event, so it may follow lines that are a few milliseconds newer.
 
-use super::recent;
+use super::{output, recent};
 use crate::clock;
 use parking_lot::Mutex;
 use std::cell::{Cell, RefCell};
@@ -16,8 +16,7 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 /// How long the thread collects events before it writes them.
 const WAIT: Duration = Duration::from_millis(10);
 
-/// Maximum number of queued events: 4 MB, or 800,000 a second. A caller that fills the queue writes it, so none is
-/// lost.
+/// Maximum number of queued events: 4 MB, or 800,000 a second. A caller that fills the queue formats them.
 const WAITING_MAX: usize = 8192;
 
 /// Number of lines in one write: 64 KB.
@@ -72,12 +71,16 @@ pub fn defer(log: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// Writes all deferred lines. Call it before the process exits.
-pub fn flush() {
+/// Formats all deferred lines, and passes them on.
+pub(super) fn flush() {
     let _in_order = WRITING.lock();
     let events = std::mem::take(&mut *WAITING.lock());
-    // A write fails if the log's reader has closed it.
-    format(events, |lines| drop(recent::write(lines)));
+    format(events, emit);
+}
+
+fn emit(lines: &[u8]) {
+    recent::keep(lines);
+    output::write(lines);
 }
 
 fn format(events: Vec<Event>, mut write: impl FnMut(&[u8])) {
@@ -112,14 +115,14 @@ impl FormatTime for Timer {
     }
 }
 
-/// The log writer. Buffers deferred lines, and writes all others immediately.
+/// The log writer. Buffers deferred lines, and passes all others on immediately.
 pub(super) struct Output;
 
 impl io::Write for Output {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         match HAPPENED.get() {
             Some(_) => LINES.with_borrow_mut(|lines| lines.extend_from_slice(line)),
-            None => recent::write(line)?,
+            None => emit(line),
         }
         Ok(line.len())
     }

@@ -7,11 +7,12 @@ mod consensus;
 mod deferred;
 mod fields;
 mod moved;
+mod output;
 mod recent;
 mod repeat_filter;
 
-pub use deferred::{defer, flush};
-pub use recent::recent;
+pub use deferred::defer;
+pub use output::dropped;
 
 use consensus::OnceAMinute;
 pub use repeat_filter::RepeatFilter;
@@ -61,9 +62,23 @@ pub fn start(filter: &str, format: LogFormat) -> Result<(), String> {
         LogFormat::Json => chosen.with(lines.json().flatten_event(true)).try_init(),
     };
     if started.is_ok() {
-        deferred::start().map_err(|error| format!("cannot start the logging thread: {error}"))?;
+        output::start()
+            .and_then(|()| deferred::start())
+            .map_err(|error| format!("cannot start the logging thread: {error}"))?;
     }
     Ok(())
+}
+
+/// Writes all pending lines, unless their reader stalls. Call it before the process exits.
+pub fn flush() {
+    deferred::flush();
+    output::flush();
+}
+
+/// The latest lines of this process's log, oldest first.
+pub fn recent() -> Vec<u8> {
+    deferred::flush();
+    recent::lines()
 }
 
 /// Prints a line for the user on standard error. A simulated host has none, and logs the line instead.
@@ -71,6 +86,6 @@ pub fn print(line: impl std::fmt::Display) {
     if pontoon_host::is_simulated() {
         tracing::info!("{line}")
     } else {
-        eprintln!("{line}")
+        output::write(format!("{line}\n").as_bytes())
     }
 }

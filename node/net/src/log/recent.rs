@@ -1,8 +1,7 @@
-//! Writes log lines to standard error, and keeps the latest ones in memory for problem reports.
+//! Keeps the latest log lines in memory for problem reports.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
-use std::io::{self, Write as _};
 
 /// Number of bytes that are kept: half an hour of a node with two calls a second. Of 1,000 calls a second only the last
 /// seconds are left; the log output has all.
@@ -39,18 +38,16 @@ fn lock() -> MutexGuard<'static, Recent> {
     RECENT.lock()
 }
 
-/// The latest lines of this process's log, oldest first.
-pub fn recent() -> Vec<u8> {
+/// The latest lines, oldest first.
+pub(super) fn lines() -> Vec<u8> {
     let recent = lock();
     let (first, second) = recent.bytes.as_slices();
     [first, second].concat()
 }
 
-/// Writes whole lines to standard error, and keeps them.
-pub(super) fn write(lines: &[u8]) -> io::Result<()> {
-    let mut stderr = io::stderr().lock();
+/// Keeps whole lines.
+pub(super) fn keep(lines: &[u8]) {
     lock().push(lines);
-    stderr.write_all(lines)
 }
 
 #[cfg(test)]
