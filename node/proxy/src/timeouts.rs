@@ -71,6 +71,9 @@ const _: () = assert!(ms(FIRST_TUNNEL) <= ms(GROUP) && ms(GROUP) < ms(REMOTE_BIN
 /// One proposal or read on behalf of a sidecar.
 pub(crate) const SIDECAR_GROUP: Duration = Duration::from_secs(5);
 
+/// The read that finds a stateless worker's predecessor, and the commit of its takeover. An election takes less.
+pub(crate) const STATELESS_TAKEOVER: Duration = Duration::from_secs(3);
+
 /// How long a sidecar may take to send its hello, and to release the sessions that the welcome names.
 pub(crate) const HELLO: Duration = Duration::from_secs(10);
 

@@ -97,12 +97,14 @@ impl Context {
         let version = catalog.version(id);
         let version = version.ok_or_else(|| unknown("version", &request.id))?;
         let shown = self.show_version(&catalog, version);
-        let groups = self.cluster.regions().into_iter();
-        let workers = groups.map(|(_, group)| {
-            let directory = group.state();
-            let workers = directory.workers();
-            workers.filter(|worker| worker.version == id).count()
-        });
+        let workers = self
+            .cluster
+            .local_directories()
+            .into_iter()
+            .map(|directory| {
+                let workers = directory.workers();
+                workers.filter(|worker| worker.version == id).count()
+            });
         match workers.sum::<usize>() {
             0 => {}
             workers => {

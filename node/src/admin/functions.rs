@@ -112,12 +112,8 @@ pub(crate) fn function_statuses(
     cluster: &Cluster,
     peers: &Peers,
 ) -> BTreeMap<FunctionId, FunctionStatus> {
-    let catalog = cluster.catalog().state();
-    let directories: Vec<_> = cluster
-        .regions()
-        .into_iter()
-        .map(|(_, group)| group.state())
-        .collect();
+    let catalog = cluster.local_catalog();
+    let directories = cluster.local_directories();
     let mut statuses: BTreeMap<FunctionId, FunctionStatus> = BTreeMap::new();
     let stateless = peers.usage().totals();
     let count = |counted| stateless.get(&counted).copied().unwrap_or(0);

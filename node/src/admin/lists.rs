@@ -157,7 +157,7 @@ impl Context {
         &self,
         request: &pb::ListWorkersRequest,
     ) -> Result<pb::ListWorkersReply, Status> {
-        let catalog = &*self.catalog();
+        let catalog = &*self.cluster.local_catalog();
         let last = after(&request.page_token, |token| {
             let (region, id) = token.split_once('/')?;
             Some((
@@ -266,7 +266,9 @@ impl Context {
             .regions()
             .into_iter()
             .filter(|(number, _)| wanted.is_none_or(|wanted| wanted == *number));
-        Ok(regions.map(|(_, group)| group.state()).collect())
+        Ok(regions
+            .map(|(_, group)| self.cluster.local_directory(&group))
+            .collect())
     }
 }
 

@@ -24,7 +24,7 @@ type Services<'a> = BTreeMap<(FunctionId, &'a str), (FunctionStatus, Vec<String>
 
 impl Context {
     pub(crate) fn status(&self) -> pb::StatusReply {
-        let catalog = self.catalog();
+        let catalog = self.cluster.local_catalog();
         let mut services = Vec::from_iter(self.services(&catalog).into_iter().filter_map(
             |((id, model), (mut status, mut machines))| {
                 if status.workers_ready > 0
@@ -82,8 +82,7 @@ impl Context {
             versions.insert(version.id, (names, is_active));
         }
         let calls = self.peers.usage().totals();
-        for (_, group) in self.cluster.regions() {
-            let directory = group.state();
+        for directory in self.cluster.local_directories() {
             for worker in directory.workers() {
                 let Some((listed, is_active)) = versions.get(&worker.version) else {
                     continue;

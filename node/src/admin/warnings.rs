@@ -43,8 +43,7 @@ impl Context {
         warnings.extend(hold);
         warnings.extend(too_few_regions(catalog));
         warnings.extend(model_conflicts(catalog));
-        for (_, group) in self.cluster.regions() {
-            let directory = group.state();
+        for directory in self.cluster.local_directories() {
             warnings.extend(directory.workers().filter_map(|worker| {
                 let problem = self.peers.workers().problem(worker.id)?;
                 Some(of_worker(

@@ -25,7 +25,7 @@ impl Context {
         request: pb::DrainWorkerRequest,
     ) -> Result<pb::Worker, Status> {
         let (group, id) = self.worker_named(&request.id)?;
-        let mut directory = group.state();
+        let mut directory = self.cluster.local_directory(&group);
         if !request.dry_run {
             let command = Command::DrainWorker {
                 worker: id,
@@ -61,7 +61,7 @@ impl Context {
         let mut named = Vec::new();
         let mut hosted = Vec::new();
         for (_, group) in self.cluster.regions() {
-            let directory = group.state();
+            let directory = self.cluster.local_directory(&group);
             for worker in directory.workers() {
                 let host = directory
                     .sidecar_host(worker.id)
@@ -107,7 +107,7 @@ impl Context {
         let regions = self.cluster.regions();
         let found = regions.iter().find_map(|(region, group)| {
             let name = region_name(&catalog, *region);
-            let directory = group.state();
+            let directory = self.cluster.local_directory(group);
             let worker = directory.worker(id)?;
             let keys = valid_keys(&catalog, worker.version, directory.worker_key(id));
             Some((

@@ -431,11 +431,7 @@ impl DrainHandle {
 pub(super) fn count_sidecars(cluster: &Cluster, port: &WorkerPort) -> (u64, u64) {
     let here = cluster.at().node;
     let attached = port.sidecars.workers();
-    let states: Vec<_> = cluster
-        .regions()
-        .into_iter()
-        .map(|(_, g)| g.state())
-        .collect();
+    let states = cluster.local_directories();
     let only = attached.iter().filter(|id| {
         let known = states
             .iter()

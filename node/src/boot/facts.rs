@@ -319,8 +319,7 @@ fn commits(cluster: &Cluster, catalog: &Catalog) -> Vec<(String, Arc<Histogram>)
 
 fn workers(cluster: &Cluster, peers: &Peers) -> Vec<WorkerFacts> {
     let mut workers = Vec::new();
-    for (_, group) in cluster.regions() {
-        let state = group.state();
+    for state in cluster.local_directories() {
         let room = WORKERS_MAX - workers.len();
         workers.extend(state.workers().take(room).map(|worker| {
             let contact = state.contact(worker.id);
@@ -350,8 +349,7 @@ pub(super) fn versions(parts: &Parts) -> impl Fn() -> Vec<VersionFacts> + Send +
 }
 
 fn count_versions(cluster: &Cluster, peers: &Peers, catalog: &Catalog) -> Vec<VersionFacts> {
-    let regions = cluster.regions().into_iter();
-    let directories: Vec<_> = regions.map(|(_, group)| group.state()).collect();
+    let directories = cluster.local_directories();
     let sum = |count: fn(&Directory, VersionId) -> u32, version| {
         let counts = directories.iter().map(|one| count(one, version));
         counts.map(u64::from).sum::<u64>()

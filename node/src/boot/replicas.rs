@@ -15,7 +15,7 @@ use pontoon_proxy::call::CatalogReplica;
 use pontoon_proxy::port::{Directories, Grant, KeyRefused, Unanswered};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command as CatalogCommand, KeyKind, NodeStatus};
-use pontoon_raft::cluster::Cluster;
+use pontoon_raft::cluster::{AttachedWorkers, Cluster};
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Command, Effect, Reply};
 use pontoon_raft::group::Group;
@@ -212,6 +212,14 @@ impl Directories for Replicas {
         self.cluster.region(region).map(|group| group.state())
     }
 
+    fn local_directory(&self, region: RegionId) -> Option<Arc<Directory>> {
+        Some(self.cluster.local_directory(&self.cluster.region(region)?))
+    }
+
+    fn attached(&self) -> &AttachedWorkers {
+        self.cluster.attached()
+    }
+
     fn effects(&self, region: RegionId) -> Option<broadcast::Receiver<Effect>> {
         self.cluster.region(region).map(|group| group.effects())
     }
@@ -253,7 +261,7 @@ impl Directories for Replicas {
 
 impl CatalogReplica for Replicas {
     fn state(&self) -> Arc<Catalog> {
-        self.cluster.catalog().state()
+        self.cluster.local_catalog()
     }
 
     fn stale(&self) -> Option<&'static str> {
@@ -269,7 +277,11 @@ impl CatalogReplica for Replicas {
     }
 
     fn read(&self) -> BoxFuture<'_, Option<Arc<Catalog>>> {
-        async move { self.cluster.catalog().read(READ_WAIT).await.ok() }.boxed()
+        async move {
+            let current = self.cluster.catalog().read(READ_WAIT).await.ok()?;
+            Some(self.cluster.attached().catalog(current))
+        }
+        .boxed()
     }
 
     fn write(&self, command: CatalogCommand) -> BoxFuture<'_, Option<Arc<Catalog>>> {

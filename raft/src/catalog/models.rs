@@ -317,6 +317,18 @@ impl Catalog {
         models.ok_or_else(|| Reply::NotFound(format!("version {version} has no models")))
     }
 
+    /// A copy with lists that are not committed, for reading. One that the catalog would reject is ignored.
+    pub fn with_model_lists(
+        &self,
+        lists: impl IntoIterator<Item = (VersionId, WorkerId, ModelList)>,
+    ) -> Catalog {
+        let mut view = self.clone();
+        for (version, worker, list) in lists {
+            let _or_too_large = view.list_models(version, worker, list, &[]);
+        }
+        view
+    }
+
     /// The versions with `--models`.
     pub fn versions_with_models(&self) -> impl Iterator<Item = (VersionId, &Arc<Models>)> {
         self.records.models.iter().map(|(id, models)| (*id, models))

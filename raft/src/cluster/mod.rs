@@ -6,11 +6,15 @@
 //!
 //! `founding` handles the initial members, `replica` starts a replica under the right member id, `follow` reconciles the
 //! replicas with the catalog, and [`recovery`] restores the catalog from one node's data directory.
+//! `attached` adds this node's own stateless workers to what the replicas know.
 
+mod attached;
 mod follow;
 mod founding;
 pub mod recovery;
 mod replica;
+
+pub use attached::AttachedWorkers;
 
 use crate::autopilot::{self, Context};
 use crate::boots::Boots;
@@ -126,6 +130,7 @@ struct Inner {
     later_catalog: watch::Sender<Option<LaterCatalog>>,
     /// See [`Cluster::set_contacts`].
     contacts: ArcSwap<Vec<NodeId>>,
+    attached: AttachedWorkers,
     loops: Loops,
 }
 
@@ -204,6 +209,7 @@ impl Cluster {
             region_begun: watch::Sender::default(),
             later_catalog: watch::Sender::default(),
             contacts: ArcSwap::default(),
+            attached: AttachedWorkers::default(),
             loops: Loops::default(),
         });
         let weak = || Arc::downgrade(&inner);
@@ -241,6 +247,33 @@ impl Cluster {
         regions
             .iter()
             .map(|(region, group)| (*region, group.clone()))
+            .collect()
+    }
+
+    /// The stateless workers that are attached to this node.
+    pub fn attached(&self) -> &AttachedWorkers {
+        &self.0.attached
+    }
+
+    /// The catalog's replica, with the current model lists of the stateless workers that are attached here.
+    pub fn local_catalog(&self) -> Arc<Catalog> {
+        self.0.attached.catalog(self.0.catalog.state())
+    }
+
+    /// A directory's replica, with the stateless workers that are attached here, whether or not that is committed.
+    pub fn local_directory(&self, group: &Group<Directory>) -> Arc<Directory> {
+        let catalog = self.0.catalog.state();
+        self.0
+            .attached
+            .directory(self.0.keeper.me, group.state(), &catalog)
+    }
+
+    /// [`Self::local_directory`] for all regions, by number.
+    pub fn local_directories(&self) -> Vec<Arc<Directory>> {
+        let regions = self.0.regions.load();
+        regions
+            .values()
+            .map(|group| self.local_directory(group))
             .collect()
     }
 

@@ -9,6 +9,7 @@
 //! difference.
 
 mod access;
+pub mod attached;
 mod check;
 mod claims;
 pub mod command;

@@ -117,7 +117,7 @@ impl Balance for Balancer {
     }
 
     fn workers_named(&self, version: VersionId, name: &str) -> Vec<WorkerId> {
-        super::workers::named(&self.0.limiter.cluster, version, name)
+        super::workers::named(&self.0.limiter.cluster, &self.0.peers, version, name)
     }
 
     fn has_several_workers(&self, version: VersionId) -> bool {
@@ -149,7 +149,7 @@ impl Balancer {
 
     /// The versions that list a call's model by now, such as a new one whose first worker has just attached.
     fn versions_with_model(&self, request: &CallRequest) -> Vec<VersionId> {
-        let catalog = self.0.limiter.cluster.catalog().state();
+        let catalog = self.0.limiter.cluster.local_catalog();
         let Some(model) =
             follows_model(request).filter(|_| catalog.weights(request.function).is_empty())
         else {

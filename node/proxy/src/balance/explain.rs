@@ -40,7 +40,7 @@ impl Balancer {
         let mut ready = Vec::new();
         for (one, group) in admission::candidates(cluster, &self.0.region, &request.versions) {
             if one.version.id == id {
-                ready.extend(group.state().ready_workers_of(id));
+                ready.extend(cluster.local_directory(&group).ready_workers_of(id));
             }
         }
         let ejects = cluster.catalog().state().ejects(id);
@@ -54,12 +54,14 @@ impl Balancer {
     fn reason(&self, request: &CallRequest, id: VersionId) -> Reason {
         let cluster = &self.0.limiter.cluster;
         let mut allowed = admission::candidates(cluster, &self.0.region, &request.versions);
-        allowed.retain(|(one, group)| one.version.id == id && group.state().has_worker(id));
+        allowed.retain(|(one, group)| {
+            one.version.id == id && cluster.local_directory(group).has_worker(id)
+        });
         if allowed.is_empty() {
             let is_anywhere = cluster
-                .regions()
+                .local_directories()
                 .iter()
-                .any(|(_, group)| group.state().has_worker(id));
+                .any(|directory| directory.has_worker(id));
             return if is_anywhere {
                 Reason::OtherRegions
             } else {

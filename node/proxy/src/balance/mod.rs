@@ -198,7 +198,7 @@ impl Balancer {
             ..
         } = &*self.0;
         let known = workers::list(&limiter.cluster, &upstream.port, region, version.id);
-        let catalog = limiter.cluster.catalog().state();
+        let catalog = limiter.cluster.local_catalog();
         version
             .retries
             .store(catalog.retries(version.id), Ordering::Relaxed);

@@ -1,9 +1,10 @@
-//! Lists the workers of a stateless version for the balancer, with their distance, from the directories of the
-//! regions where it may run.
+//! Lists the workers of a stateless version for the balancer, with their distance, from the local views of the
+//! directories of the regions where it may run.
 
 use super::worker::Known;
 use crate::admission;
 use crate::admission::route::Candidate;
+use crate::peer::Peers;
 use crate::port::WorkerPort;
 use pontoon_net::clock;
 use pontoon_proto::id::{VersionId, WorkerId};
@@ -30,7 +31,7 @@ pub(super) fn list(
     let version = catalog.version(id).map_or(&[][..], std::slice::from_ref);
     let mut known = BTreeMap::new();
     for (Candidate { region, .. }, group) in admission::candidates(cluster, own, version) {
-        let state = group.state();
+        let state = cluster.local_directory(&group);
         let workers = || {
             state
                 .workers()
@@ -78,11 +79,15 @@ pub(super) fn list(
 
 /// The workers of a version with this id, name or host. One that is unreachable counts only if no other matches, because a
 /// machine that has restarted has its old worker too for a while.
-pub(super) fn named(cluster: &Cluster, version: VersionId, name: &str) -> Vec<WorkerId> {
+pub(super) fn named(
+    cluster: &Cluster,
+    peers: &Peers,
+    version: VersionId,
+    name: &str,
+) -> Vec<WorkerId> {
     let id = name.parse().ok();
     let mut found = Vec::new();
-    for (_, group) in cluster.regions() {
-        let state = group.state();
+    for state in cluster.local_directories() {
         let workers = state.workers().filter(|worker| {
             let has_host = || {
                 state
@@ -94,7 +99,9 @@ pub(super) fn named(cluster: &Cluster, version: VersionId, name: &str) -> Vec<Wo
                 && !name.is_empty()
                 && (id == Some(worker.id) || *worker.name == *name || has_host())
         });
-        found.extend(workers.map(|worker| (worker.id, state.attached(worker).next().is_some())));
+        // Without a quorum, the replica keeps the attachments at dead nodes.
+        let is_attached = |worker| state.attached(worker).any(|at| peers.answers(at.node));
+        found.extend(workers.map(|worker| (worker.id, is_attached(worker))));
     }
     let any_attached = found.iter().any(|(_, is_attached)| *is_attached);
     found.retain(|(_, is_attached)| *is_attached == any_attached);

@@ -4,6 +4,7 @@ use super::table::Model;
 use pontoon_proto::format::ISOLATION_FORMAT;
 use pontoon_proto::id::{VersionId, WorkerId};
 use pontoon_raft::cluster::Cluster;
+use pontoon_raft::directory::Directory;
 use std::sync::Arc;
 
 /// A worker and its version, by this node's replicas.
@@ -29,23 +30,27 @@ pub trait Fleet: Send + Sync + 'static {
 
 impl Fleet for Cluster {
     fn worker(&self, id: WorkerId) -> Option<Facts> {
-        self.regions().into_iter().find_map(|(_, group)| {
-            let state = group.state();
-            let worker = state.worker(id)?;
+        let find = |directory: Arc<Directory>| {
+            let worker = directory.worker(id)?;
             Some(Facts {
                 version: worker.version,
                 name: Arc::from(&*worker.name),
                 ejects: self.catalog().state().ejects(worker.version),
             })
-        })
+        };
+        // Each tunnel asks, and a local view may have to be built.
+        let mut replicas = self.regions().into_iter().map(|(_, group)| group.state());
+        replicas
+            .find_map(find)
+            .or_else(|| self.local_directories().into_iter().find_map(find))
     }
 
     fn ready_workers(&self, version: VersionId, model: &Model) -> Vec<WorkerId> {
         let mut workers = Vec::new();
-        for (_, group) in self.regions() {
-            workers.extend(group.state().ready_workers_of(version));
+        for directory in self.local_directories() {
+            workers.extend(directory.ready_workers_of(version));
         }
-        if let Some((models, name)) = self.catalog().state().models(version).zip(model.as_ref()) {
+        if let Some((models, name)) = self.local_catalog().models(version).zip(model.as_ref()) {
             workers.retain(|worker| models.worker_has(*worker, name) == Some(true));
         }
         workers

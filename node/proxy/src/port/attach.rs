@@ -133,7 +133,7 @@ async fn attach<'a>(
             .map_err(|_| unavailable("timed out waiting for sessions to be released"))??;
     }
     let mut control = Box::new(Control::new(port, hello, sender.clone(), registration));
-    control.propose_attach().await?;
+    control.admit().await?;
     for message in statuses {
         // If the message ends the stream, the next read notices that.
         let _end = control.handle(message);
@@ -182,7 +182,7 @@ async fn authenticate(
         permit.release();
     }
     // Before the registration: a sidecar must not receive the tickets for a worker of another version.
-    let replica = directories.replica(hello.region);
+    let replica = directories.local_directory(hello.region);
     let known = replica
         .as_ref()
         .and_then(|replica| Some(replica.worker(hello.worker)?.version));

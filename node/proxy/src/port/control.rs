@@ -3,9 +3,11 @@
 //! The sidecar's status is level-triggered: it is compared with the replica periodically, not proposed once. So a lost proposal
 //! is repeated, and one node's outdated proposal is corrected within [`SYNC_INTERVAL`].
 
+mod record;
+
 use super::directories::is_bound;
-use super::heartbeat::{self, Heartbeat};
-use super::hello::{AcceptedHello, Rejection, attach_result};
+use super::heartbeat::Heartbeat;
+use super::hello::{AcceptedHello, Rejection};
 use super::key_watch::KeyWatch;
 use super::models::ModelWatch;
 use super::sidecars::{Registration, Report, Sender, end_session, try_send};
@@ -15,11 +17,11 @@ use super::{WorkerPort, propose};
 use crate::health::WorkerHealth;
 use crate::telemetry::history::WorkerLabel;
 use crate::timeouts;
-use futures::future::{BoxFuture, OptionFuture};
+use futures::future::OptionFuture;
 use pontoon_net::on_wake::OnWake;
 use pontoon_net::{clock, tasks};
 use pontoon_proto::connect::printable;
-use pontoon_proto::format::{ISOLATION_FORMAT, SCHEDULER_FORMAT};
+use pontoon_proto::format::ISOLATION_FORMAT;
 use pontoon_proto::id::{NodeBoot, RequestId};
 use pontoon_proto::peer::pass_reply::Outcome;
 use pontoon_proto::worker::refused::Reason;
@@ -29,8 +31,8 @@ use pontoon_proto::worker::{
     Succession, node_message,
 };
 use pontoon_raft::directory::Directory;
-use pontoon_raft::directory::command::{Command, DrainReason, EndReason, SidecarInfo};
-use pontoon_raft::directory::worker::Attachment;
+use pontoon_raft::directory::command::{Command, DrainReason, EndReason};
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,9 +49,6 @@ const PROPOSE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often the attach itself is checked, and the node list sent if it changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-
-/// The minimum time between updates of a worker's measurements in the directory, unless its round trip has doubled.
-const UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The delay before an attach without a response is proposed again.
 const ATTACH_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -115,6 +114,10 @@ pub(super) struct Control<'a> {
     models: ModelWatch,
     /// The boot epoch under which the attach was last proposed.
     attached: Option<NodeBoot>,
+    /// The sidecar was welcomed without the directory's reply.
+    is_unconfirmed: bool,
+    /// The worker is in this node's table of stateless workers.
+    is_published: bool,
     began: Instant,
     /// When the last message arrived.
     received: Instant,
@@ -149,6 +152,7 @@ impl Drop for Control<'_> {
         self.health
             .as_ref()
             .inspect(|health| health.set_unhealthy(false));
+        self.unpublish();
         let Some(at) = self.attached else { return };
         let worker = self.hello.worker;
         let stream = self.registration.number;
@@ -193,6 +197,8 @@ impl<'a> Control<'a> {
             sender,
             registration,
             attached: None,
+            is_unconfirmed: false,
+            is_published: false,
             began: clock::now(),
             received: clock::now(),
             resumed_tunnels: 0,
@@ -207,51 +213,6 @@ impl<'a> Control<'a> {
             is_unhealthy: false,
             health: None,
         }
-    }
-
-    /// Proposes the attach under the node's current boot epoch.
-    pub(super) fn propose_attach(&mut self) -> BoxFuture<'a, Result<(), Rejection>> {
-        let at = self.port.at();
-        let directories = &*self.port.directories;
-        self.attached = Some(at);
-        let attach = self.hello.attach(at, self.registration.number);
-        let grant = self.hello.grant;
-        let command = match self.grace() {
-            None => attach,
-            Some(grace) => Command::Admit {
-                attach: Box::new(attach),
-                key: grant.key,
-                key_valid: directories
-                    .is_key_valid(grant.key)
-                    .unwrap_or(grant.key_valid),
-                serving: self.drains.get(&DrainReason::Health) != Some(&true),
-                sidecar: SidecarInfo {
-                    instance: self.hello.stream.instance,
-                    process: self.hello.process,
-                    takes_over: self.hello.succession == Succession::TakingOver,
-                    grace_ms: grace.as_millis() as u64,
-                    round_trip_us: self.heartbeat.round_trip().as_micros() as u64,
-                },
-            },
-        };
-        let command = if self.records_hosts() {
-            Command::AdmitFrom {
-                admit: Box::new(command),
-                host: self.hello.host.clone(),
-                exclusive: !grant.stateless,
-            }
-        } else {
-            command
-        };
-        let command = match self.spare_after_ms() {
-            Some(after_ms) => Command::AdmitSpare {
-                admit: Box::new(command),
-                after_ms,
-            },
-            None => command,
-        };
-        let reply = directories.propose(self.hello.region, command, timeouts::SIDECAR_GROUP);
-        Box::pin(async move { attach_result(reply.await, grant.version) })
     }
 
     /// Runs until the stream ends. Returns the rejection if this node ends it with one.
@@ -300,7 +261,7 @@ impl<'a> Control<'a> {
         let mut check = ticker(CHECK_INTERVAL);
         let mut silence = self.silence_timer();
         // The stream is served while the attach is proposed again.
-        let mut attaching = None;
+        let mut attaching = self.is_unconfirmed.then(|| self.propose_attach());
         // A sidecar attaches again after its path has failed.
         port.close_links(self.hello.worker);
         self.keep_ready();
@@ -321,6 +282,7 @@ impl<'a> Control<'a> {
                             },
                             Ok(()) = boots.changed() => {
                                 port.tickets.set_boot(*boots.borrow_and_update());
+                    self.publish();
                                 attaching = Some(self.propose_attach());
                             }
                             Some(attached) = OptionFuture::from(attaching.as_mut()) => {
@@ -340,6 +302,7 @@ impl<'a> Control<'a> {
                                 }
                                 self.sync_status();
                                 self.sync_slots();
+                    self.publish();
                                 self.sync_models();
                                 self.sync_contact();
                                 self.keep_ready();
@@ -411,7 +374,14 @@ impl<'a> Control<'a> {
     fn only_worker(&self) -> Option<OnlyWorker> {
         let directories = &self.port.directories;
         let hello = &self.hello;
-        let home = self.replica()?;
+        let directory = |region| {
+            if hello.grant.stateless {
+                directories.local_directory(region)
+            } else {
+                directories.replica(region)
+            }
+        };
+        let home = directory(hello.region)?;
         let version = hello.grant.version;
         let elsewhere = || {
             let others = directories
@@ -419,7 +389,7 @@ impl<'a> Control<'a> {
                 .into_iter()
                 .filter(|region| *region != hello.region);
             others
-                .filter_map(|region| directories.replica(region))
+                .filter_map(directory)
                 .any(|replica| replica.has_worker(version))
         };
         if home.has_worker_except(version, &[hello.worker].into()) || elsewhere() {
@@ -432,18 +402,6 @@ impl<'a> Control<'a> {
             has_clients,
             may_undrain: directories.format() >= ISOLATION_FORMAT,
         })
-    }
-
-    /// Whether the entry format has the hosts of sidecars.
-    fn records_hosts(&self) -> bool {
-        self.grace().is_some() && self.port.directories.format() >= ISOLATION_FORMAT
-    }
-
-    /// The delay of a spare worker, once the entry format has that.
-    fn spare_after_ms(&self) -> Option<u64> {
-        self.hello
-            .spare_after_ms
-            .filter(|_| self.records_hosts() && self.port.directories.format() >= SCHEDULER_FORMAT)
     }
 
     /// Whether an operator has drained the worker.
@@ -560,6 +518,7 @@ impl<'a> Control<'a> {
 
     fn set_drain(&mut self, reason: DrainReason, on: bool) {
         self.drains.insert(reason, on);
+        self.publish();
         if self
             .proposed
             .is_none_or(|at| at.elapsed() >= PROPOSE_INTERVAL)
@@ -605,77 +564,6 @@ impl<'a> Control<'a> {
             };
             self.probe = Some(tasks::spawn(tasks::Kind::Worker, "link-probe", probe));
         }
-    }
-
-    /// Proposes the version's number of slots if the worker has another. Only the first of the worker's nodes does.
-    fn sync_slots(&mut self) {
-        self.hello.refresh_slots(&*self.port.directories);
-        let (worker, slots, Some(replica)) = (self.hello.worker, self.hello.slots, self.replica())
-        else {
-            return;
-        };
-        if let Some(known) = replica.worker(worker)
-            && known.slots != slots
-            && replica.contact(worker).is_some()
-            && replica.attached(known).next() == self.attached
-        {
-            propose::once(
-                &self.port.directories,
-                self.hello.region,
-                Command::ResizeWorker { worker, slots },
-            );
-        }
-    }
-
-    /// Proposes the grace period and the measurements if the replica differs. Only the first of the worker's nodes does.
-    fn sync_contact(&mut self) {
-        let (worker, Some(replica), Some(grace)) =
-            (self.hello.worker, self.replica(), self.grace())
-        else {
-            return;
-        };
-        let first = replica
-            .worker(worker)
-            .and_then(|known| replica.attached(known).next());
-        let Some(contact) = replica.contact(worker).filter(|_| first == self.attached) else {
-            return;
-        };
-        let recorded = Duration::from_micros(contact.round_trip_us);
-        let measured = self.heartbeat.round_trip();
-        let is_due = self
-            .updated
-            .is_none_or(|at| at.elapsed() >= UPDATE_INTERVAL);
-        let grace_ms = grace.as_millis() as u64;
-        if contact.grace_ms != grace_ms
-            || (heartbeat::has_changed(recorded, measured) && (is_due || measured > 2 * recorded))
-            || (contact.resumed_tunnels < self.resumed_tunnels && is_due)
-        {
-            self.updated = Some(clock::now());
-            let command = Command::UpdateWorker {
-                worker,
-                grace_ms,
-                round_trip_us: measured.as_micros() as u64,
-                resumed_tunnels: self.resumed_tunnels.max(contact.resumed_tunnels),
-            };
-            propose::once(&self.port.directories, self.hello.region, command);
-        }
-    }
-
-    /// Whether the replica shows this attach. If not, the replica lags or the attach is lost. Proposing it again is right in both
-    /// cases, and reveals whether the worker is lost.
-    fn is_in_replica(&self) -> bool {
-        let replica = self.replica();
-        let known = replica.as_ref().and_then(|r| r.worker(self.hello.worker));
-        let is_this =
-            |a: &Attachment| Some(a.at) == self.attached && a.stream == self.registration.number;
-        // A worker that attached in an older format gets its contact and its host by another attach.
-        let lacks_contact = |r: &Arc<Directory>| {
-            r.contact(self.hello.worker).is_none()
-                || (self.records_hosts() && r.sidecar_host(self.hello.worker).is_none())
-                || (self.spare_after_ms().is_some() && r.spare_after(self.hello.worker).is_none())
-        };
-        known.is_some_and(|worker| worker.attachments.iter().any(|a| a.open && is_this(a)))
-            && !(self.grace().is_some() && replica.as_ref().is_some_and(lacks_contact))
     }
 
     /// Sends the node list if it changed.

@@ -6,6 +6,7 @@ use pontoon_proto::id::{
     FunctionId, KeyId, NodeBoot, NodeId, RegionId, RequestId, TenantId, VersionId, WorkerId,
 };
 use pontoon_proto::worker as pb;
+use pontoon_raft::cluster::AttachedWorkers;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Binding, Command, Effect, Reply};
 use pontoon_raft::directory::session::Session;
@@ -106,6 +107,12 @@ pub trait Directories: Send + Sync + 'static {
 
     /// A region's directory by the local replica: a hint.
     fn replica(&self, region: RegionId) -> Option<Arc<Directory>>;
+
+    /// That replica, with the stateless workers that are attached here, whether or not that is committed.
+    fn local_directory(&self, region: RegionId) -> Option<Arc<Directory>>;
+
+    /// The stateless workers that are attached here.
+    fn attached(&self) -> &AttachedWorkers;
 
     /// Subscribes to a region's effects, which are hints.
     fn effects(&self, region: RegionId) -> Option<broadcast::Receiver<Effect>>;

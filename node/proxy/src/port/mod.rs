@@ -47,6 +47,7 @@ use bytes::Bytes;
 use links::IdleLinks;
 use pontoon_proto::connect::GRACE_DEFAULT;
 use pontoon_proto::id::{NodeBoot, VersionId};
+use pontoon_raft::directory::Directory;
 
 use pontoon_proto::worker::node_message::Message;
 use pontoon_proto::worker::{NodeDraining, NodeStaying, OpenTunnel};
@@ -128,7 +129,7 @@ impl WorkerPort {
     /// Zero if it is unknown.
     pub(crate) fn round_trip(&self, to: WorkerRef) -> Duration {
         let recorded = || {
-            let replica = self.directories.replica(to.region)?;
+            let replica = self.directory_of(to)?;
             Some(Duration::from_micros(
                 replica.contact(to.worker)?.round_trip_us,
             ))
@@ -137,6 +138,13 @@ impl WorkerPort {
             .round_trip(to.worker)
             .or_else(recorded)
             .unwrap_or_default()
+    }
+
+    /// A worker's directory: the replica, or the local view if only that can have the worker.
+    fn directory_of(&self, to: WorkerRef) -> Option<Arc<Directory>> {
+        let replica = self.directories.replica(to.region);
+        let replica = replica.filter(|replica| replica.worker(to.worker).is_some());
+        replica.or_else(|| self.directories.local_directory(to.region))
     }
 
     /// The grace period of a version; `None` before the entry format has one.
@@ -168,14 +176,7 @@ impl WorkerPort {
 
     /// How long a suspended tunnel to this worker is kept.
     pub(crate) fn tunnel_grace(&self, to: Option<WorkerRef>) -> Duration {
-        let recorded = |to: WorkerRef| {
-            Some(
-                self.directories
-                    .replica(to.region)?
-                    .contact(to.worker)?
-                    .grace(),
-            )
-        };
+        let recorded = |to: WorkerRef| Some(self.directory_of(to)?.contact(to.worker)?.grace());
         to.and_then(recorded).unwrap_or(GRACE_DEFAULT)
     }
 

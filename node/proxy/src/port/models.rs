@@ -1,6 +1,7 @@
 //! Copies the model list that a sidecar reports into the catalog, and retires it once its worker is dead (C-MOD-4).
 //!
-//! Like the rest of a sidecar's status it is level-triggered. Only the worker's first attached node proposes it.
+//! Like the rest of a sidecar's status it is level-triggered. Only the worker's first attached node proposes it. Until the
+//! replica has a stateless worker's list, each of its nodes uses the one that it has received.
 
 use super::directories::Directories;
 use super::hello::AcceptedHello;
@@ -17,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The minimum time between two proposals of one worker's list.
+/// The minimum time between two proposals of one worker's list, and between two reports that are parsed.
 const PROPOSE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long after the attach a sidecar without a report counts as unable to send one.
@@ -29,6 +30,7 @@ pub(super) struct ModelWatch {
     /// The last report, until it is parsed. So a flood of reports is parsed no more often than it is proposed.
     unparsed: Option<Vec<String>>,
     list: ModelList,
+    parsed: Option<Instant>,
     proposed: Option<Instant>,
 }
 
@@ -53,18 +55,13 @@ impl ModelWatch {
         let Some(models) = directories.models(version) else {
             return;
         };
-        let first = directories.replica(hello.region).and_then(|replica| {
-            let first = replica.attached(replica.worker(worker)?).next()?;
-            Some(first.node)
-        });
-        let is_due = |last: Instant| last.elapsed() >= PROPOSE_INTERVAL;
-        if first != Some(node) || !self.proposed.is_none_or(is_due) {
-            return;
-        }
-        let is_report = self.unparsed.is_some();
-        if let Some(entries) = self.unparsed.take() {
+        let is_due =
+            |last: Option<Instant>| last.is_none_or(|last| last.elapsed() >= PROPOSE_INTERVAL);
+        let report = self.unparsed.take_if(|_| is_due(self.parsed));
+        let is_report = report.is_some();
+        if let Some(entries) = report {
             self.list = Some(parse(entries, &models));
-            self.proposed = Some(clock::now());
+            self.parsed = Some(clock::now());
         }
         // A new stream of a known worker may not have its report yet.
         let known = models.list(worker);
@@ -84,11 +81,21 @@ impl ModelWatch {
             tracing::warn!(%worker, "the model lists of a version are too large together: this worker counts as having every model");
         }
         let list = list.filter(|_| fits);
-        if known == Some(&list) && gone.is_empty() {
+        let is_current = known == Some(&list);
+        // The replica may have a later report than the parsed one.
+        if hello.grant.stateless && self.unparsed.is_none() {
+            let own = (!is_current).then(|| (version, list.clone()));
+            directories.attached().set_list(worker, own);
+        }
+        let first = directories.replica(hello.region).and_then(|replica| {
+            let first = replica.attached(replica.worker(worker)?).next()?;
+            Some(first.node)
+        });
+        if (is_current && gone.is_empty()) || first != Some(node) || !is_due(self.proposed) {
             return;
         }
         // The first report must not wait behind the note that there is none.
-        self.proposed = self.proposed.map(|_| clock::now());
+        self.proposed = self.parsed.map(|_| clock::now());
         let command = Command::ListModels {
             version,
             worker,
@@ -102,11 +109,12 @@ impl ModelWatch {
     }
 }
 
-/// Retires the lists of dead workers and old remembered models, while this node leads the catalog.
+/// Retires the lists of dead workers and old remembered models: in this node's own table, and in the catalog while it leads.
 pub async fn retire_models(cluster: Cluster, directories: Arc<dyn Directories>) {
     let mut ticks = wakes::ticks(PROPOSE_INTERVAL);
     loop {
         ticks.tick().await;
+        cluster.attached().sweep(cluster.catalog().connected());
         let catalog = cluster.catalog().state();
         if !cluster.catalog().leads() || catalog.format() < REMEMBERED_MODELS_FORMAT {
             continue;

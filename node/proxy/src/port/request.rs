@@ -256,7 +256,7 @@ impl WorkerPort {
     fn attached_nodes(&self, to: WorkerRef) -> Option<Vec<NodeId>> {
         let here = self.at().node;
         let mut nodes = Vec::from_iter(self.sidecars.is_attached(to.worker).then_some(here));
-        if let Some(directory) = self.directories.replica(to.region)
+        if let Some(directory) = self.directory_of(to)
             && let Some(worker) = directory.worker(to.worker)
         {
             let attached = directory.attached(worker).map(|at| at.node);

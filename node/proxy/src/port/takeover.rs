@@ -6,12 +6,18 @@
 //!
 //! While that predecessor is reachable, a sidecar with its name stands by: it is rejected, and retries. Otherwise two users could
 //! get one slot of the process.
+//!
+//! A stateless worker has no bindings. If the directory does not respond, it attaches under its own id instead (C-ANY-13).
 
-use super::directories::Directories;
+use super::directories::{Directories, Unanswered};
 use super::hello::{AcceptedHello, Rejection, STANDBY, read_directory, unavailable};
+use crate::timeouts;
 use pontoon_net::clock;
 use pontoon_proto::id::WorkerId;
+use pontoon_proto::worker::refused::Reason;
 use pontoon_proto::worker::{HeldSession, Inherited, Succession};
+use pontoon_raft::directory::command::DrainReason;
+use pontoon_raft::directory::worker::Worker;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -22,6 +28,8 @@ const PREDECESSOR_WAIT: Duration = Duration::from_secs(6);
 /// How often the replica is checked meanwhile.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+const DRAINED: &str = "an operator has drained this worker, and its home group did not respond";
+
 /// The worker id that a sidecar should take over instead of attaching under its own.
 pub(super) async fn predecessor(
     directories: &dyn Directories,
@@ -31,7 +39,18 @@ pub(super) async fn predecessor(
         return Ok(None);
     };
     let deadline = clock::now() + PREDECESSOR_WAIT;
-    let mut directory = read_directory(directories, hello.region).await?;
+    let mut directory = if hello.grant.stateless {
+        match directories
+            .read(hello.region, timeouts::STATELESS_TAKEOVER)
+            .await
+        {
+            Ok(directory) => directory,
+            Err(Unanswered) if is_drained(directories, hello) => return Err(unavailable(DRAINED)),
+            Err(Unanswered) => return Ok(None),
+        }
+    } else {
+        read_directory(directories, hello.region).await?
+    };
     let mut candidates: Vec<WorkerId> = directory
         .workers_of_process(process, hello.grant.version)
         .collect();
@@ -52,6 +71,27 @@ pub(super) async fn predecessor(
         sleep(POLL_INTERVAL).await;
         directory = directories.replica(hello.region).unwrap_or(directory);
     }
+}
+
+/// The rejection of a stateless worker's takeover that the directory has not confirmed. Its sidecar returns with a new id.
+pub(super) fn unconfirmed(directories: &dyn Directories, hello: &AcceptedHello) -> Rejection {
+    if is_drained(directories, hello) {
+        return unavailable(DRAINED);
+    }
+    (
+        Reason::WorkerId,
+        "the worker's home group did not confirm the takeover".to_owned(),
+    )
+}
+
+/// Whether an operator has drained the worker's process. A new id would end that drain.
+fn is_drained(directories: &dyn Directories, hello: &AcceptedHello) -> bool {
+    let (Some(process), Some(replica)) = (hello.process, directories.replica(hello.region)) else {
+        return false;
+    };
+    let is_drained = |worker: &Worker| worker.draining.contains(&DrainReason::Operator);
+    let mut workers = replica.workers_of_process(process, hello.grant.version);
+    workers.any(|id| replica.worker(id).is_some_and(is_drained))
 }
 
 /// Rejects a sidecar that must stand by. From format 8 on, the directory also decides between two that start together.

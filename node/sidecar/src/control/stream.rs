@@ -16,7 +16,7 @@ use pontoon_proto::worker::sidecar_message::Message;
 use pontoon_proto::worker::worker_client::WorkerClient;
 use pontoon_proto::worker::{
     Draining, Health, Hello, Holding, Models, NodeList, NodeMessage, Pong, SessionEnded,
-    SidecarMessage, Stopping, Undraining, WorkerDead, node_message,
+    SidecarMessage, Stopping, Succession, Undraining, WorkerDead, node_message,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,6 +79,8 @@ pub(crate) async fn run(
     events: &impl StreamEvents,
 ) -> StreamEnd {
     let serving = incarnation.status.borrow().serving;
+    let is_taking_over = || incarnation.lock().succession == Succession::TakingOver;
+    let was_taking_over = is_taking_over();
     let (number, sender, mut inbound) = match attach(address, incarnation, serving).await {
         Ok(attached) => attached,
         Err(cause) => return StreamEnd::Lost(cause),
@@ -98,6 +100,10 @@ pub(crate) async fn run(
     };
     let ended = match stream.welcome(&mut inbound).await {
         Ok(timers) => stream.serve(&mut inbound, timers).await,
+        // This node could not confirm the takeover, but another one has.
+        Err(StreamEnd::Refused(Reason::WorkerId, text)) if was_taking_over && !is_taking_over() => {
+            StreamEnd::Lost(text)
+        }
         Err(ended) => ended,
     };
     incarnation.quorums().ended(id);

@@ -27,6 +27,7 @@ use pontoon_proto::id::{
 use pontoon_proto::peer::{Envelope, PassReply};
 use pontoon_proto::peer::{PassRequest, RelayFrame, RelayOpen, RelayReach};
 use pontoon_proto::worker::{NodeAddress, NodeMessage};
+use pontoon_raft::cluster::AttachedWorkers;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Binding, Command, Effect, EndReason, Open, Reply};
 use pontoon_raft::group::network::Unreachable;
@@ -186,6 +187,7 @@ pub(crate) fn target(id: RequestId, binding: Binding) -> Target {
 struct Seen {
     group: Arc<Group>,
     boots: watch::Sender<NodeBoot>,
+    attached: AttachedWorkers,
 }
 
 #[tonic::async_trait]
@@ -270,6 +272,14 @@ impl Directories for Seen {
         Some(Arc::new(self.group.directory()))
     }
 
+    fn local_directory(&self, region: RegionId) -> Option<Arc<Directory>> {
+        self.replica(region)
+    }
+
+    fn attached(&self) -> &AttachedWorkers {
+        &self.attached
+    }
+
     fn effects(&self, _region: RegionId) -> Option<broadcast::Receiver<Effect>> {
         Some(self.group.effects.subscribe())
     }
@@ -326,6 +336,7 @@ impl Node {
         let stop = CancellationToken::new();
         let metrics: Arc<Metrics> = Arc::default();
         let seen = Seen {
+            attached: AttachedWorkers::default(),
             group: Arc::clone(group),
             boots: watch::Sender::new(at),
         };

@@ -1,0 +1,231 @@
+//! Records an attached worker: in its directory by proposals, and for a stateless one also in this node's own table.
+
+use super::{Control, StreamEnd};
+use crate::port::hello::{Rejection, attach_result, lost};
+use crate::port::{heartbeat, propose, takeover};
+use crate::timeouts;
+use futures::future::BoxFuture;
+use pontoon_net::clock;
+use pontoon_proto::connect::GRACE_DEFAULT;
+use pontoon_proto::format::{ISOLATION_FORMAT, SCHEDULER_FORMAT};
+use pontoon_proto::worker::Succession;
+use pontoon_proto::worker::refused::Reason;
+use pontoon_raft::directory::Directory;
+use pontoon_raft::directory::attached::AttachedWorker;
+use pontoon_raft::directory::command::{Command, DrainReason, SidecarInfo};
+use pontoon_raft::directory::worker::Attachment;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// The minimum time between updates of a worker's measurements in the directory, unless its round trip has doubled.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long the welcome of a stateless worker waits for its commit. A ready sidecar is then usually known at all nodes.
+const COMMIT_WAIT: Duration = Duration::from_secs(1);
+
+impl<'a> Control<'a> {
+    /// Decides whether the sidecar is welcome. A worker with sessions needs the directory's reply, and so does a takeover. Other
+    /// workers are accepted by the replica, and recorded later (C-ANY-13).
+    pub(in crate::port) async fn admit(&mut self) -> Result<(), Rejection> {
+        if !self.hello.grant.stateless {
+            return self.propose_attach().await;
+        }
+        let directories = &*self.port.directories;
+        let is_takeover = self.hello.succession == Succession::TakingOver;
+        let wait = if is_takeover {
+            timeouts::STATELESS_TAKEOVER
+        } else {
+            COMMIT_WAIT * u32::from(directories.has_quorum(self.hello.region))
+        };
+        let reply = timeout(wait, self.propose_attach()).await;
+        self.is_unconfirmed = matches!(reply, Err(_) | Ok(Err((Reason::Unavailable, _))));
+        if !self.is_unconfirmed {
+            reply.unwrap_or(Ok(()))?;
+        } else if self
+            .replica()
+            .is_some_and(|replica| replica.worker_lost(self.hello.worker))
+        {
+            return Err(lost(self.hello.grant.version));
+        } else if is_takeover {
+            return Err(takeover::unconfirmed(directories, &self.hello));
+        }
+        self.is_published = true;
+        self.publish();
+        Ok(())
+    }
+
+    /// Updates an admitted stateless worker in this node's table.
+    pub(super) fn publish(&self) {
+        if !self.is_published {
+            return;
+        }
+        let directories = &self.port.directories;
+        let hello = &self.hello;
+        let worker = AttachedWorker {
+            region: hello.region,
+            name: hello.name.as_str().into(),
+            function: hello.grant.function,
+            version: hello.grant.version,
+            slots: hello.slots,
+            stream: Attachment {
+                at: self.port.at(),
+                stream: self.registration.number,
+                open: true,
+            },
+            key: hello.grant.key,
+            key_valid: directories
+                .is_key_valid(hello.grant.key)
+                .unwrap_or(hello.grant.key_valid),
+            instance: hello.stream.instance,
+            grace_ms: self.grace().unwrap_or(GRACE_DEFAULT).as_millis() as u64,
+            host: hello.host.clone(),
+            spare_after_ms: self.spare_after_ms(),
+            drains: self.drains.clone(),
+        };
+        directories.attached().set(hello.worker, worker);
+    }
+
+    /// Closes the worker's entry in that table. The entry keeps the grace period of a worker that the directory lacks.
+    pub(super) fn unpublish(&self) {
+        use StreamEnd::{Refused, SidecarStopped, WorkerDead};
+        if !self.is_published {
+            return;
+        }
+        let worker = self.hello.worker;
+        let is_recorded = self
+            .replica()
+            .is_some_and(|replica| replica.worker(worker).is_some());
+        let may_return = !matches!(self.end, Some(WorkerDead | SidecarStopped | Refused));
+        let grace = self.grace().filter(|_| may_return && !is_recorded);
+        self.port.directories.attached().close(worker, grace);
+    }
+
+    /// Proposes the attach under the node's current boot epoch.
+    pub(super) fn propose_attach(&mut self) -> BoxFuture<'a, Result<(), Rejection>> {
+        let at = self.port.at();
+        let directories = &*self.port.directories;
+        self.attached = Some(at);
+        let attach = self.hello.attach(at, self.registration.number);
+        let grant = self.hello.grant;
+        let command = match self.grace() {
+            None => attach,
+            Some(grace) => Command::Admit {
+                attach: Box::new(attach),
+                key: grant.key,
+                key_valid: directories
+                    .is_key_valid(grant.key)
+                    .unwrap_or(grant.key_valid),
+                serving: self.drains.get(&DrainReason::Health) != Some(&true),
+                sidecar: SidecarInfo {
+                    instance: self.hello.stream.instance,
+                    process: self.hello.process,
+                    takes_over: self.hello.succession == Succession::TakingOver,
+                    grace_ms: grace.as_millis() as u64,
+                    round_trip_us: self.heartbeat.round_trip().as_micros() as u64,
+                },
+            },
+        };
+        let command = if self.records_hosts() {
+            Command::AdmitFrom {
+                admit: Box::new(command),
+                host: self.hello.host.clone(),
+                exclusive: !grant.stateless,
+            }
+        } else {
+            command
+        };
+        let command = match self.spare_after_ms() {
+            Some(after_ms) => Command::AdmitSpare {
+                admit: Box::new(command),
+                after_ms,
+            },
+            None => command,
+        };
+        let reply = directories.propose(self.hello.region, command, timeouts::SIDECAR_GROUP);
+        Box::pin(async move { attach_result(reply.await, grant.version) })
+    }
+
+    /// Whether the entry format has the hosts of sidecars.
+    fn records_hosts(&self) -> bool {
+        self.grace().is_some() && self.port.directories.format() >= ISOLATION_FORMAT
+    }
+
+    /// The delay of a spare worker, once the entry format has that.
+    fn spare_after_ms(&self) -> Option<u64> {
+        self.hello
+            .spare_after_ms
+            .filter(|_| self.records_hosts() && self.port.directories.format() >= SCHEDULER_FORMAT)
+    }
+
+    /// Whether the replica shows this attach. If not, the replica lags or the attach is lost. Proposing it again is right in both
+    /// cases, and reveals whether the worker is lost.
+    pub(super) fn is_in_replica(&self) -> bool {
+        let replica = self.replica();
+        let known = replica.as_ref().and_then(|r| r.worker(self.hello.worker));
+        let is_this =
+            |a: &Attachment| Some(a.at) == self.attached && a.stream == self.registration.number;
+        // A worker that attached in an older format gets its contact and its host by another attach.
+        let lacks_contact = |r: &Arc<Directory>| {
+            r.contact(self.hello.worker).is_none()
+                || (self.records_hosts() && r.sidecar_host(self.hello.worker).is_none())
+                || (self.spare_after_ms().is_some() && r.spare_after(self.hello.worker).is_none())
+        };
+        known.is_some_and(|worker| worker.attachments.iter().any(|a| a.open && is_this(a)))
+            && !(self.grace().is_some() && replica.as_ref().is_some_and(lacks_contact))
+    }
+
+    /// Proposes the version's number of slots if the worker has another. Only the first of the worker's nodes does.
+    pub(super) fn sync_slots(&mut self) {
+        self.hello.refresh_slots(&*self.port.directories);
+        let (worker, slots, Some(replica)) = (self.hello.worker, self.hello.slots, self.replica())
+        else {
+            return;
+        };
+        if let Some(known) = replica.worker(worker)
+            && known.slots != slots
+            && replica.contact(worker).is_some()
+            && replica.attached(known).next() == self.attached
+        {
+            propose::once(
+                &self.port.directories,
+                self.hello.region,
+                Command::ResizeWorker { worker, slots },
+            );
+        }
+    }
+
+    /// Proposes the grace period and the measurements if the replica differs. Only the first of the worker's nodes does.
+    pub(super) fn sync_contact(&mut self) {
+        let (worker, Some(replica), Some(grace)) =
+            (self.hello.worker, self.replica(), self.grace())
+        else {
+            return;
+        };
+        let first = replica
+            .worker(worker)
+            .and_then(|known| replica.attached(known).next());
+        let Some(contact) = replica.contact(worker).filter(|_| first == self.attached) else {
+            return;
+        };
+        let recorded = Duration::from_micros(contact.round_trip_us);
+        let measured = self.heartbeat.round_trip();
+        let is_due = self
+            .updated
+            .is_none_or(|at| at.elapsed() >= UPDATE_INTERVAL);
+        let grace_ms = grace.as_millis() as u64;
+        if contact.grace_ms != grace_ms
+            || (heartbeat::has_changed(recorded, measured) && (is_due || measured > 2 * recorded))
+            || (contact.resumed_tunnels < self.resumed_tunnels && is_due)
+        {
+            self.updated = Some(clock::now());
+            let command = Command::UpdateWorker {
+                worker,
+                grace_ms,
+                round_trip_us: measured.as_micros() as u64,
+                resumed_tunnels: self.resumed_tunnels.max(contact.resumed_tunnels),
+            };
+            propose::once(&self.port.directories, self.hello.region, command);
+        }
+    }
+}
