@@ -27,7 +27,7 @@ use crate::codec;
 use crate::maps::SortedMap;
 use crate::member::{FolderId, boot_before};
 use crate::store::Written;
-use crate::store::disk::free;
+use crate::store::disk::{SPACE_MIN, free};
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::cluster::JoinTokens;
 use pontoon_proto::id::{GroupId, NodeBoot, NodeId};
@@ -39,9 +39,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
-
-/// Minimum free space for a start: the engine begins with a few MiB and grows by segments of 1 MiB.
-const SPACE_MIN: u64 = 64 * 1024 * 1024;
 
 /// The reason why a data directory can't be used. Each message names the remedy.
 #[derive(Debug, thiserror::Error)]
@@ -204,6 +201,8 @@ pub struct Identity {
     dir: PathBuf,
     join_tokens: JoinTokens,
     stored: Mutex<Stored>,
+    /// Held during a write. `stored` is not, so that a disk that hangs blocks no reader.
+    writing: Mutex<()>,
     opened: OnceLock<Opened>,
     lock_file: File,
 }
@@ -271,6 +270,7 @@ impl Identity {
             dir: dir.into(),
             join_tokens,
             stored: Mutex::new(stored),
+            writing: Mutex::new(()),
             opened: OnceLock::new(),
             lock_file,
         }
@@ -331,12 +331,6 @@ impl Identity {
             });
         }
         Ok((lock, Some(stored)))
-    }
-
-    /// Whether the disk has enough free space for a start. Blocks.
-    pub fn has_room(&self) -> bool {
-        // If the query fails, the next start reports the error.
-        free(&self.dir).map_or(true, |free| free >= SPACE_MIN)
     }
 
     /// This node's number and life; `None` while its data directory is fresh.
@@ -453,7 +447,8 @@ impl Identity {
     /// Returns the verdict on another initial member's data directory. Blocks until a first sighting is durable.
     pub fn greet(&self, from: NodeId, folder: FolderId) -> Result<Verdict, IdentityError> {
         // One lock covers check and insert: of two concurrent requests, only one may be the first.
-        let mut stored = self.lock();
+        let writing = self.writing.lock();
+        let stored = self.lock().clone();
         if stored.life > 1 {
             return Ok(Verdict::Unsure);
         }
@@ -461,7 +456,7 @@ impl Identity {
             Some(known) if *known == folder => Ok(Verdict::Founder),
             Some(_) => Ok(Verdict::Other),
             None => {
-                self.change_in(&mut stored, |stored| {
+                self.change_in(&writing, |stored| {
                     stored.greeted.insert(from, folder);
                 })?;
                 Ok(Verdict::Founder)
@@ -510,18 +505,18 @@ impl Identity {
     }
 
     fn change(&self, change: impl FnOnce(&mut Stored)) -> Result<(), IdentityError> {
-        self.change_in(&mut self.lock(), change)
+        self.change_in(&self.writing.lock(), change)
     }
 
     fn change_in(
         &self,
-        stored: &mut Stored,
+        _writing: &MutexGuard<'_, ()>,
         change: impl FnOnce(&mut Stored),
     ) -> Result<(), IdentityError> {
-        let mut next = stored.clone();
+        let mut next = self.lock().clone();
         change(&mut next);
         write(&self.dir, &next).map_err(|error| of_files(&self.dir, error))?;
-        *stored = next;
+        *self.lock() = next;
         Ok(())
     }
 

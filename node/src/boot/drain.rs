@@ -146,7 +146,7 @@ struct Inner {
     progress: watch::Sender<Progress>,
     /// The process is shutting down.
     ending: AtomicBool,
-    /// An operator or a disk failure has requested the drain, so it continues without other nodes.
+    /// The drain is an operator's or the final one, so it continues without other nodes.
     is_required: AtomicBool,
     cluster: Cluster,
     port: Arc<WorkerPort>,
@@ -191,7 +191,7 @@ impl DrainHandle {
 
     /// Starts a drain, or changes its deadline. The notice period takes at most half of `within`; the rest is for
     /// calls.
-    pub(super) fn begin(&self, within: Duration) {
+    fn begin(&self, within: Duration) {
         self.0.is_required.store(true, Ordering::Release);
         self.begin_after(self.0.notice.min(within / 2), within);
     }
@@ -228,10 +228,15 @@ impl DrainHandle {
         }
     }
 
-    /// Starts a drain unless one is in progress, which keeps its deadline.
-    pub(super) fn begin_unless_begun(&self, within: Duration) {
-        if self.is_serving() {
-            self.begin(within);
+    /// Starts a drain with this deadline unless one is in progress. `None` cancels it, unless it has another cause by then.
+    pub(super) fn set_handover(&self, within: Option<Duration>) {
+        let has_other_cause =
+            self.0.is_required.load(Ordering::Acquire) || self.0.ending.load(Ordering::Acquire);
+        match within {
+            _ if has_other_cause => {}
+            Some(within) if self.is_serving() => self.begin_after(self.0.notice, within),
+            Some(_) => {}
+            None => self.resume(),
         }
     }
 

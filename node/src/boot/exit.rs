@@ -1,4 +1,4 @@
-//! Waits for the events that make a running node exit: a signal, a failed or full disk, an outdated data directory, or a second
+//! Waits for the events that make a running node exit: a signal, an outdated data directory, or a second
 //! bootstrap of its cluster. Each function returns when the node may stop, after a drain if it needs one.
 
 use super::parts::Parts;
@@ -6,27 +6,18 @@ use crate::admin;
 use pontoon_net::drain::Stage;
 use pontoon_net::shutdown::Signals;
 use pontoon_net::{clock, tasks};
-use pontoon_proto::id::NodeId;
+
 use pontoon_proxy::peer::Peers;
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::identity::SECOND_CLUSTER_EXPORT;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a node that has free space again waits for lower-numbered nodes to restart.
-const TURN_TIMEOUT: Duration = Duration::from_secs(30);
-
 /// The longest drain of a node that can't write to its disk: its groups miss its votes until the restart.
 const LOST_DISK_DEADLINE: Duration = Duration::from_secs(30);
 
 /// How often a stopping node checks whether another one can take its clients.
 const SUCCESSOR_CHECK_EVERY: Duration = Duration::from_millis(100);
-
-/// How often a node whose disk was full checks for free space.
-const SPACE_CHECK_EVERY: Duration = Duration::from_secs(1);
-
-/// The drain deadline while the disk stays full, so how long streams may continue.
-const SPACE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Returns an error message if the data directory turns out to be an older copy, and marks it so that no process starts
 /// with it again.
@@ -78,10 +69,10 @@ pub(super) async fn drain_on_signal(parts: &Parts) {
 }
 
 /// Sends clients elsewhere only while another node is ready for them, and not stopping too. The deadline never moves.
-async fn drain_for_restart(parts: &Parts) {
+pub(super) async fn drain_for_restart(parts: &Parts) {
     let drain = &parts.drain;
     let peers = &parts.peers;
-    if !drain.is_serving() || parts.cluster.storage_failure().is_some() {
+    if !drain.is_serving() {
         return drain_before_exit(parts).await;
     }
     drain.mark_stopping();
@@ -94,7 +85,7 @@ async fn drain_for_restart(parts: &Parts) {
     };
     let has_successor = || peers.known().into_iter().any(stays);
     let notice = has_successor().then(|| parts.config.drain_notice());
-    let deadline = clock::now() + notice.unwrap_or_default() + parts.config.drain_deadline();
+    let deadline = clock::now() + notice.unwrap_or_default() + grace(parts);
     let stop = async {
         loop {
             let drains = has_successor();
@@ -126,12 +117,8 @@ async fn drain_for_restart(parts: &Parts) {
 /// Drains before the process ends. Calls get `limits.drain_deadline_ms`, once load balancers have noticed.
 pub(super) async fn drain_before_exit(parts: &Parts) {
     let drain = &parts.drain;
-    let mut grace = parts.config.drain_deadline();
     let has_lost_disk = parts.cluster.storage_failure().is_some();
-    if has_lost_disk {
-        grace = grace.min(LOST_DISK_DEADLINE);
-    }
-    let deadline = drain.begin_final(grace, has_lost_disk).await;
+    let deadline = drain.begin_final(grace(parts), has_lost_disk).await;
     if tokio::time::timeout_at(deadline, parts.idle())
         .await
         .is_err()
@@ -140,48 +127,12 @@ pub(super) async fn drain_before_exit(parts: &Parts) {
     }
 }
 
-/// Returns the storage error once the data directory is unwritable and the node has drained. The node must exit so that
-/// its supervisor restarts it: its groups lack its votes, and only a new process may write again, because the storage
-/// engine may have lost writes.
-pub(super) async fn drain_on_lost_disk(parts: &Parts, cluster: &Cluster, peers: &Peers) -> String {
-    let why = cluster.storage_fails().await;
-    tracing::error!(%why, "cannot write to the data directory: this node will exit");
-    wait_for_space(parts, cluster, peers).await;
-    drain_before_exit(parts).await;
-    parts.drain.stages().enter(Stage::Stopped);
-    why
-}
-
-/// Waits while the disk is full, because a new process could not start. The node drains meanwhile, so that clients and
-/// sidecars move before the cluster declares it lost. If most other nodes are not ready either, it keeps serving its
-/// sessions, and the nodes restart one at a time, ordered by id.
-async fn wait_for_space(parts: &Parts, cluster: &Cluster, peers: &Peers) {
-    let has_room = async || {
-        let identity = Arc::clone(cluster.identity());
-        let looked = tasks::blocking(move || identity.has_room()).await;
-        looked.unwrap_or(true)
-    };
-    let ready = |node: &NodeId| peers.state(*node).is_some_and(|state| state.ready);
-    let others_serve = || {
-        let others = peers.known();
-        2 * others.iter().filter(|node| ready(node)).count() > others.len()
-    };
-    let goes_first = |node: &NodeId| *node < cluster.at().node && !ready(node);
-    let mut turn = None;
-    loop {
-        let now = clock::now();
-        let spared = others_serve();
-        if spared {
-            parts.drain.begin_unless_begun(SPACE_TIMEOUT);
-        }
-        if has_room().await {
-            let turn = *turn.get_or_insert(now);
-            if spared || now >= turn || !peers.known().iter().any(goes_first) {
-                return;
-            }
-        } else {
-            turn = Some(now + TURN_TIMEOUT);
-        }
-        tokio::time::sleep(SPACE_CHECK_EVERY).await;
+/// How long calls may continue before the process ends.
+fn grace(parts: &Parts) -> Duration {
+    let grace = parts.config.drain_deadline();
+    if parts.cluster.storage_failure().is_some() {
+        grace.min(LOST_DISK_DEADLINE)
+    } else {
+        grace
     }
 }

@@ -46,6 +46,7 @@ pub(super) fn sources(
     console: Console,
 ) -> Sources {
     let storing = parts.cluster.clone();
+    let drain = parts.drain.clone();
     let counters = parts.counters.clone();
     let traffic = parts.peers.traffic().clone();
     let catalog = parts.cluster.catalog().clone();
@@ -54,13 +55,16 @@ pub(super) fn sources(
     let acme = parts.config.acme.clone();
     let ordered = catalog.clone();
     Sources {
-        alive: Arc::new(move || match storing.storage_failure() {
-            None => Ok(()),
-            Some(error) => Err(format!(
-                "this node can no longer write to its data directory ({error}): free some space \
-                 or replace the disk, and restart this node"
-            )),
-        }),
+        // A supervisor restarts a node that fails this check. One that still serves could not start again.
+        alive: Arc::new(
+            move || match storing.storage_failure().filter(|_| !drain.is_serving()) {
+                None => Ok(()),
+                Some(error) => Err(format!(
+                    "this node can no longer write to its data directory ({error}): free some space \
+                 or repair the disk, and it restarts"
+                )),
+            },
+        ),
         facts: facts(parts, draining, true),
         overview: overview(parts),
         readiness: parts.readiness.clone(),

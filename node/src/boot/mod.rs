@@ -3,7 +3,7 @@
 //! `listeners` binds the ports before anything is opened, so that a wrong configuration damages nothing. `joining` gives a new
 //! data directory its number, `wiring` connects the `parts`, `registration` maintains the catalog's record of this node, and
 //! `addresses` finds initial members that have moved. `facts` is the data of the ops port. `drain` ends the node's work, for
-//! one of the reasons in `exit`. [`recovery`] is a command for a stopped node.
+//! one of the reasons in `exit` and `lost_disk`. [`recovery`] is a command for a stopped node.
 
 mod addresses;
 mod clients;
@@ -19,6 +19,7 @@ mod isolation;
 mod joining;
 mod key_uses;
 mod listeners;
+mod lost_disk;
 mod memory;
 mod node;
 mod parts;

@@ -3,7 +3,7 @@
 use super::error::Error;
 use super::listeners::Listeners;
 use super::parts::{Clients, Parts};
-use super::{addresses, exit, joining, registration};
+use super::{addresses, exit, joining, lost_disk, registration};
 use crate::config::Config;
 use crate::config::raw::TimingName;
 use futures::FutureExt as _;
@@ -110,7 +110,7 @@ async fn run(
         why = expelled => Err(Error::Start(why)),
         why = exit::outdated(&peers, &cluster) => Err(Error::Start(why)),
         why = exit::second_cluster(&peers, &cluster) => Err(Error::Start(why)),
-        why = exit::drain_on_lost_disk(&parts, &cluster, &peers) => Err(Error::Storage(why)),
+        why = lost_disk::wait_for_restart(&parts) => Err(Error::Storage(why)),
     };
     if ended.is_ok() {
         super::key_uses::flush(&cluster, &parts.counters.key_uses).await;

@@ -337,6 +337,11 @@ impl Cluster {
         }
     }
 
+    /// Whether a new process could write to this node's disk: it has room, and a test write succeeds.
+    pub fn is_disk_writable(&self) -> BoxFuture<'_, bool> {
+        self.0.keeper.store.is_writable().boxed()
+    }
+
     /// Sets whether this node is about to leave, so that its groups prefer other leaders. It stays a member. A group that
     /// starts later needs another call.
     pub fn set_leaving(&self, leaving: bool) {

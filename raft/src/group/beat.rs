@@ -203,7 +203,7 @@ pub(crate) async fn run(core: Weak<Core>) {
         if core.stopped() {
             // The replica applies nothing any more, so this node must report itself disconnected. Otherwise reads would wait
             // forever.
-            core.beats.forget();
+            core.beats.disconnect();
             drop(core);
             tokio::time::sleep(RETRY).await;
             continue;
@@ -243,6 +243,7 @@ pub(crate) async fn run(core: Weak<Core>) {
                 }
                 state.reached |= to == Some(core.me);
                 state.confirmed_at = Some(sent);
+                state.has_stopped = false;
                 state.no_vote = answer.no_vote;
                 state.took = clock::now().saturating_duration_since(sent);
                 state.tolerance = answer.tolerance;

@@ -55,6 +55,8 @@ pub(super) struct State {
     pub(super) outage: Option<(Instant, u64)>,
     /// A leader has opened a replication stream to this process, or this process has led.
     pub(super) reached: bool,
+    /// The replica has stopped since the last confirmed heartbeat.
+    pub(super) has_stopped: bool,
 }
 
 /// A node's last heartbeat, at the leader.
@@ -115,7 +117,11 @@ impl HeartbeatTracker {
 
     /// Whether a quorum has recently confirmed a heartbeat.
     pub(crate) fn is_connected(&self) -> bool {
-        self.age().is_some_and(|age| age < CONNECTED)
+        let state = self.lock();
+        !state.has_stopped
+            && state
+                .confirmed_at
+                .is_some_and(|at| at.elapsed() < CONNECTED)
     }
 
     /// Subscribes to [`Self::is_connected`].
@@ -140,8 +146,8 @@ impl HeartbeatTracker {
 
     /// Number of voters that may fail without losing the quorum, as a leader has recently reported.
     pub(crate) fn tolerance(&self) -> Option<i32> {
-        let age = self.age()?;
-        self.lock().tolerance.filter(|_| age < CONNECTED)
+        let is_connected = self.is_connected();
+        self.lock().tolerance.filter(|_| is_connected)
     }
 
     /// Whether this replica stays behind a leader that it reaches.
@@ -166,6 +172,18 @@ impl HeartbeatTracker {
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
+    }
+
+    /// Records that the replica has stopped. The age of the last heartbeat stays: it limits what the node may do without a quorum.
+    pub(super) fn disconnect(&self) {
+        let mut state = self.lock();
+        *state = State {
+            confirmed_at: state.confirmed_at,
+            has_stopped: true,
+            ..State::default()
+        };
+        drop(state);
+        self.publish();
     }
 
     /// Resets the state for a new generation of the group.

@@ -185,6 +185,10 @@ impl Core {
             Job::Wipe { group, reply } => {
                 reply.send(self.wipe(group)).ok();
             }
+            Job::Sync { done } => self.waiting.push(done),
+            Job::Probe { reply } => {
+                reply.send(self.engine.probe()).ok();
+            }
             Job::Close { reply } => return Some(reply),
         }
         None
@@ -334,8 +338,8 @@ impl Core {
             return;
         }
         let advice = match error.kind() {
-            io::ErrorKind::StorageFull => "free up disk space, then restart this process",
-            _ => "check its disk, then restart this process",
+            io::ErrorKind::StorageFull => "free up disk space",
+            _ => "check its disk",
         };
         if Unreadable::is(&error) {
             // Mark the engine as damaged. Otherwise every later process would hit the same error some time after its start.

@@ -23,9 +23,12 @@ use super::slots::SlotFile;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+
+/// Minimum free space for a start: the engine begins with a few MiB and grows by segments of 1 MiB.
+pub(crate) const SPACE_MIN: u64 = 64 * 1024 * 1024;
 
 /// The on-disk engine.
 pub struct SledEngine {
@@ -313,6 +316,18 @@ impl Engine for SledEngine {
 
     fn write_slot(&mut self, slot: usize, record: &[u8]) -> io::Result<()> {
         self.slots.write(slot, record)
+    }
+
+    fn probe(&mut self) -> io::Result<()> {
+        if free(self.path.parent().unwrap_or(&self.path))? < SPACE_MIN {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let path = self.path.with_extension("probe");
+        let written = File::create(&path).and_then(|mut file| {
+            file.write_all(&[0; 4096])?;
+            file.sync_all()
+        });
+        written.and(fs::remove_file(path))
     }
 
     fn broken(&self) -> Option<String> {

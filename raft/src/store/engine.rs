@@ -116,6 +116,12 @@ pub trait Engine: Send + 'static {
     /// content, the new one, or neither; the other slot is not touched.
     fn write_slot(&mut self, slot: usize, record: &[u8]) -> io::Result<()>;
 
+    /// Tests whether a new process could write here: there is room, and a write can be synced. It changes no stored data, and may be
+    /// called after an error.
+    fn probe(&mut self) -> io::Result<()> {
+        self.sync()
+    }
+
     /// The reason why the map is unreadable, if it is. The slots are usable either way.
     fn broken(&self) -> Option<String>;
 

@@ -54,6 +54,12 @@ pub(super) enum Job {
         group: GroupId,
         reply: oneshot::Sender<Result<(), StoreError>>,
     },
+    Sync {
+        done: Done,
+    },
+    Probe {
+        reply: oneshot::Sender<io::Result<()>>,
+    },
     Close {
         reply: oneshot::Sender<()>,
     },

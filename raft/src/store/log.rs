@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 pub const VOTE: u8 = 1;
 /// The last purged log id, which a snapshot covers.
 pub const PURGED: u8 = 2;
-/// The last log id known to be committed. Only a hint: it is written lazily.
+/// The last log id known to be committed. It is written lazily, and a restart applies the log up to it.
 pub const COMMITTED: u8 = 3;
 /// The log's position and checksums, written by the storage thread itself; see [`super::durable::Tip`].
 pub(super) const TIP: u8 = 5;
@@ -50,16 +50,26 @@ impl Log {
 
     /// Sets a mark. Returns when it and all earlier writes are durable.
     pub async fn mark(&self, name: u8, record: Bytes) -> io::Result<()> {
-        let (sender, answer) = oneshot::channel();
-        let done: Done = Box::new(move |result| {
-            sender.send(result).ok();
-        });
-        self.give(Job::Mark {
-            group: self.group,
+        let group = self.group;
+        self.wait_for(|done| Job::Mark {
+            group,
             name,
             record,
             done,
         })
+        .await
+    }
+
+    /// Returns when all earlier writes are durable, including lazy marks.
+    pub async fn sync(&self) -> io::Result<()> {
+        self.wait_for(|done| Job::Sync { done }).await
+    }
+
+    async fn wait_for(&self, job: impl FnOnce(Done) -> Job) -> io::Result<()> {
+        let (sender, answer) = oneshot::channel();
+        self.give(job(Box::new(move |result| {
+            sender.send(result).ok();
+        })))
         .await?;
         answer.await.map_err(|_| stopped())?
     }

@@ -434,6 +434,14 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
+    fn probe(&mut self) -> io::Result<()> {
+        let state = self.state()?;
+        if state.failing || state.room.is_some() {
+            return Err(io::Error::other("the simulated disk fails or is full"));
+        }
+        Ok(())
+    }
+
     fn broken(&self) -> Option<String> {
         None
     }

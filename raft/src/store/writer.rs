@@ -94,6 +94,12 @@ impl Store {
         self.failure.borrow().clone()
     }
 
+    /// Whether a new process could write to the disk. It waits as long as the disk hangs.
+    pub async fn is_writable(&self) -> bool {
+        let (reply, result) = oneshot::channel();
+        self.jobs.give(Job::Probe { reply }).await.is_ok() && matches!(result.await, Ok(Ok(())))
+    }
+
     /// Subscribes to the error that stops the store.
     pub fn failures(&self) -> watch::Receiver<Option<String>> {
         self.failure.clone()

@@ -526,9 +526,13 @@ async fn s_4_replica_with_failed_storage_reports_itself_disconnected() {
     })
     .await;
     eventually("it stops counting", || async {
-        hurt.beat_age().is_none().then_some(())
+        (!hurt.connected()).then_some(())
     })
     .await;
+    assert!(
+        hurt.beat_age().is_some(),
+        "resumes without a quorum depend on it"
+    );
     // It may have applied the write that it failed to store, and could then still serve a linearizable read.
     world.group(leader).propose(write(3), LONG).await.unwrap();
     // Check for longer than a heartbeat interval: no confirmation by others may mark it as connected again.

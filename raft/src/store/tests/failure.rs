@@ -18,7 +18,7 @@ async fn a_failed_sync_acknowledges_nothing_ever_after() {
     assert!(log.read(0, 1, 1).await.is_err());
     assert!(store.wipe(GROUP).await.is_err());
     let why = failures.wait_for(Option::is_some).await.unwrap().clone();
-    assert!(why.unwrap().contains("restart this process"));
+    assert!(why.unwrap().contains("check its disk"));
     assert_eq!(found(&platter).await.unwrap().count, 1);
 }
 
