@@ -87,6 +87,11 @@ pub trait Machine: Clone + Debug + Send + Sync + Serialize + DeserializeOwned + 
         effects: &mut Vec<Self::Effect>,
     ) -> Self::Reply;
 
+    /// Whether a command can withdraw access. Readers see its result only once a restart without a quorum would apply it too.
+    fn withdraws_access(_command: &Self::Command) -> bool {
+        false
+    }
+
     /// The next deadline, at which the leader proposes [`Machine::tick`].
     fn next_due(&self) -> Option<Clock>;
 

@@ -382,6 +382,24 @@ impl Machine for Catalog {
         outcome.err().unwrap_or(Reply::Done)
     }
 
+    fn withdraws_access(command: &Command) -> bool {
+        match command {
+            Command::All(commands) => commands.iter().any(Self::withdraws_access),
+            Command::By { command, .. } => Self::withdraws_access(command),
+            _ => matches!(
+                command,
+                Command::RevokeKey { .. }
+                    | Command::Delete { .. }
+                    | Command::Set { .. }
+                    | Command::SetAllow { .. }
+                    | Command::SetShare { .. }
+                    | Command::SetTokenSecret { .. }
+                    | Command::SetTrust { .. }
+                    | Command::SetTrustRules { .. }
+            ),
+        }
+    }
+
     fn next_due(&self) -> Option<Clock> {
         None
     }

@@ -84,7 +84,12 @@ async fn recover(
     let pristine = log.is_pristine();
     let replayed_upto = log.last().map(|last| last.index);
     let kind = machine.applier.kind();
-    let replica = Replica::new(machine.applier, snapshots.clone(), replayed_upto);
+    let replica = Replica::new(
+        machine.applier,
+        snapshots.clone(),
+        replayed_upto,
+        Some(log.clone()),
+    );
     let consensus = |why: String| GroupError::Consensus { group, why };
     let config = setup.timing.config(group.to_string(), setup.snapshot_every);
     let config = config
@@ -199,6 +204,7 @@ fn assemble(
         core.loops.spawn(run);
     }
     core.loops.spawn(proposer.run());
+    core.loops.spawn(core.log.clone().sync_idle_commit_marks());
     core.loops.spawn(successor.run());
     core.loops
         .spawn(forward::run(Arc::downgrade(&core), forwarded));

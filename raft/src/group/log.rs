@@ -26,12 +26,17 @@ const CACHE_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum size of one read. The network sends at most one message of it at a time.
 const READ_BYTES: usize = 4 * 1024 * 1024;
 
+/// The time without a commit after which the commit mark gets a sync of its own.
+const IDLE_AFTER: Duration = Duration::from_millis(500);
+
 /// One group's log. Clones share it, and only the one in openraft's core writes.
 #[derive(Clone)]
 pub(crate) struct GroupLog {
     log: Log,
     shared: Arc<Mutex<Shared>>,
     vote_sync: watch::Sender<VoteSync>,
+    /// Notified when the commit mark is set.
+    marked: watch::Sender<()>,
 }
 
 /// The state of the latest write of a vote.
@@ -45,6 +50,8 @@ struct Shared {
     vote: Option<Vote>,
     purged: Option<LogId>,
     committed: Option<LogId>,
+    /// The commit mark that is known to be durable.
+    synced_commit: Option<LogId>,
     last: Option<LogId>,
     /// The tail of the log, without gaps.
     cache: VecDeque<Entry>,
@@ -143,6 +150,7 @@ impl GroupLog {
                 .map_err(invalid)?,
             purged: mark(&found.purged)?,
             committed: mark(&found.committed)?,
+            synced_commit: mark(&found.committed)?,
             last: mark(&found.purged)?,
             cache: VecDeque::new(),
             cache_bytes: 0,
@@ -156,6 +164,7 @@ impl GroupLog {
             log,
             shared: Arc::new(Mutex::new(shared)),
             vote_sync: watch::channel(VoteSync::InProgress).0,
+            marked: watch::Sender::default(),
         })
     }
 
@@ -168,6 +177,33 @@ impl GroupLog {
     pub(super) fn is_stalled(&self, limit: Duration) -> bool {
         let shared = self.lock();
         shared.unsynced > 0 && shared.progressed_at.elapsed() >= limit
+    }
+
+    /// Makes the commit mark durable, so that a restart without a quorum applies all that is applied now.
+    pub(super) async fn sync_commit_mark(&self) -> io::Result<()> {
+        let committed = self.lock().committed;
+        if self.lock().synced_commit < committed {
+            self.log.sync().await?;
+            let mut shared = self.lock();
+            shared.synced_commit = shared.synced_commit.max(committed);
+        }
+        Ok(())
+    }
+
+    /// Syncs the commit mark once the log is idle; in a busy one, the next append does. Returns if the store fails.
+    pub(super) async fn sync_idle_commit_marks(self) {
+        let mut marked = self.marked.subscribe();
+        loop {
+            let mut is_busy = true;
+            while is_busy {
+                marked.mark_unchanged();
+                tokio::time::sleep(IDLE_AFTER).await;
+                is_busy = marked.has_changed().unwrap_or(false);
+            }
+            if self.sync_commit_mark().await.is_err() || marked.changed().await.is_err() {
+                return;
+            }
+        }
     }
 
     /// The last entry's log id; `None` if there has never been one.
@@ -334,9 +370,10 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let Some(id) = committed else { return Ok(()) };
-        self.lock().committed = committed;
         let record = types::mark_record(&id).map_err(invalid)?;
         self.log.mark_lazily(COMMITTED, record);
+        self.lock().committed = committed;
+        self.marked.send_replace(());
         Ok(())
     }
 

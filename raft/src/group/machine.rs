@@ -10,7 +10,8 @@ mod tests;
 
 pub(crate) use published::{MachineTimes, Published};
 
-use super::log::invalid;
+use super::log::{GroupLog, invalid};
+
 use super::types::{self, LogId, Payload, Replies, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::codec::{self, Corrupt, Role};
 use crate::machine::{Clock, Machine};
@@ -57,6 +58,8 @@ pub(crate) trait Applier: Send + Sync + 'static {
     /// Publishes the state to readers, unless they have seen a newer one. `replaying`: more entries follow that were in the log
     /// at startup.
     fn publish(&mut self, index: u64, replaying: bool);
+    /// Whether a command since the last call has withdrawn access; see [`Machine::withdraws_access`].
+    fn take_withdrawal(&mut self) -> bool;
     /// The first byte of this machine's records.
     fn kind(&self) -> u8;
     /// Captures the current state, to be serialized on another thread.
@@ -72,6 +75,7 @@ pub(crate) struct Typed<M: Machine> {
     fresh: Vec<M::Effect>,
     /// The state has unpublished changes that no effect reports.
     silent: bool,
+    has_withdrawn: bool,
     /// The group's generation, as [`Published`] counts them.
     generation_count: u64,
     published: Arc<Published<M>>,
@@ -86,6 +90,7 @@ impl<M: Machine> Typed<M> {
             effects: Vec::new(),
             fresh: Vec::new(),
             silent: false,
+            has_withdrawn: false,
             published,
         }
     }
@@ -109,6 +114,7 @@ impl<M: Machine> Applier for Typed<M> {
         let mut replies = Replies::default();
         for command in &batch.commands {
             let command = codec::decode(command)?;
+            self.has_withdrawn |= M::withdraws_access(&command);
             let reply = self.machine.apply(index, now, command, &mut self.effects);
             if answer {
                 replies.0.push(codec::encode(&reply)?);
@@ -139,6 +145,10 @@ impl<M: Machine> Applier for Typed<M> {
             self.silent = false;
             published.restored.send_modify(|count| *count += 1);
         }
+    }
+
+    fn take_withdrawal(&mut self) -> bool {
+        std::mem::take(&mut self.has_withdrawn)
     }
 
     fn kind(&self) -> u8 {
@@ -172,6 +182,8 @@ pub(crate) struct Replica {
     /// The last index that was in the log at startup. Effects up to it are suppressed (H-18), however late those entries are
     /// committed.
     replayed_upto: Option<u64>,
+    /// `None` in tests of the state machine alone.
+    log: Option<GroupLog>,
 }
 
 impl Replica {
@@ -179,6 +191,7 @@ impl Replica {
         applier: Box<dyn Applier>,
         snapshots: Snapshots,
         replayed_upto: Option<u64>,
+        log: Option<GroupLog>,
     ) -> Self {
         Self {
             applier: Some(applier),
@@ -186,6 +199,7 @@ impl Replica {
             last: None,
             membership: StoredMembership::default(),
             replayed_upto,
+            log,
         }
     }
 
@@ -246,6 +260,11 @@ impl RaftStateMachine<TypeConfig> for Replica {
                 };
                 self.last = Some(id);
                 answers.extend(responder.map(|responder| (responder, replies)));
+            }
+            if applier.take_withdrawal()
+                && let Some(log) = &self.log
+            {
+                log.sync_commit_mark().await?;
             }
             if let Some(last) = self.last {
                 applier.publish(last.index, replaying(self.replayed_upto, last.index));
