@@ -1,5 +1,5 @@
 //! `pontoon node recover-catalog`: recovers the catalog from a stopped node's data directory, after most of its voters
-//! are permanently lost.
+//! are permanently lost or damaged.
 //!
 //! It first contacts all other nodes in the catalog and the configuration, and fails if the recovery is unnecessary or
 //! another node has a newer catalog.
@@ -250,6 +250,12 @@ fn describe(config: &Config, survivor: &Survivor, others: &Others) -> String {
         catalog.keys().count(),
         names(survivor.voters()),
     );
+    if let Some(aside) = survivor.damaged() {
+        text.push_str(&format!(
+            "Its files are damaged, so later entries are lost. A copy of them is in {}\n",
+            aside.display()
+        ));
+    }
     let places = places(config, survivor);
     for (node, place) in &places {
         let says = match others.silent.get(node) {

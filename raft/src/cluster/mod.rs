@@ -6,9 +6,10 @@
 //!
 //! `founding` handles the initial members, `replica` starts a replica under the right member id, `follow` reconciles the
 //! replicas with the catalog, and [`recovery`] restores the catalog from one node's data directory.
-//! `attached` adds this node's own stateless workers to what the replicas know.
+//! `damage` keeps the files of a damaged catalog. `attached` adds this node's own stateless workers to what the replicas know.
 
 mod attached;
+mod damage;
 mod follow;
 mod founding;
 pub mod recovery;
@@ -97,7 +98,7 @@ pub enum StartError {
     Unsettled,
     /// There is nothing to recover from.
     #[error(
-        "the data directory has no complete replica of the catalog: recover from the data directory of another former member"
+        "the data directory has no usable replica of the catalog: recover from the data directory of another former member, or restore a backup with `pontoon init --restore`"
     )]
     NoCatalog,
     /// The catalog's recovery failed.
@@ -216,6 +217,10 @@ impl Cluster {
         inner.loops.spawn(founding::found(weak()));
         inner.loops.spawn(follow::follow(weak()));
         inner.loops.spawn(pilot(weak()));
+        inner.loops.spawn(damage::follow_voters(
+            inner.catalog.clone(),
+            inner.options.data_dir.clone(),
+        ));
         Ok(Cluster(inner))
     }
 

@@ -1,6 +1,6 @@
-//! Recovers the catalog from a stopped node's data directory, after a majority of its voters was permanently lost.
+//! Recovers the catalog from a stopped node's data directory, after a majority of its voters was lost or damaged.
 //!
-//! As in the recovery of a region's group, one replica becomes the only voter of the next generation, and keeps its whole log.
+//! As in the recovery of a region's group, one replica becomes the only voter of the next generation, and keeps its log up to any damage.
 //! No catalog is left to record that, so the data directory's identity record does. An interrupted recovery leaves a marker
 //! file, and no node starts with the data directory until the recovery has been repeated.
 
@@ -22,6 +22,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use pontoon_host::tasks::blocking_io;
 use pontoon_proto::id::{GroupId, NodeId};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU16;
 use std::time::Duration;
@@ -33,26 +34,41 @@ const WITHIN: Duration = Duration::from_secs(30);
 pub struct Survivor {
     keeper: ReplicaStarter,
     found: Stored<Catalog>,
+    /// The copy of its files, if they are damaged.
+    damaged: Option<PathBuf>,
 }
 
 impl Survivor {
-    /// Reads the replica without modifying it. `transport` must reach no node.
+    /// Reads the replica without modifying it, but copies damaged files aside. `transport` must reach no node.
     pub fn open(
         identity: Identity,
         transport: Arc<dyn Transport>,
     ) -> BoxFuture<'static, Result<Survivor, StartError>> {
-        Self::read(identity, transport).boxed()
+        async move {
+            let path = identity.dir().join("log");
+            let store = blocking_io(move || Ok(Store::open(&path)));
+            let store = store.await.map_err(StoreError::Engine)??;
+            Self::read(identity, transport, store).await
+        }
+        .boxed()
+    }
+
+    /// Like `open`, with an open store.
+    pub fn open_with_store(
+        identity: Identity,
+        transport: Arc<dyn Transport>,
+        store: Store,
+    ) -> BoxFuture<'static, Result<Survivor, StartError>> {
+        Self::read(identity, transport, store).boxed()
     }
 
     async fn read(
         identity: Identity,
         transport: Arc<dyn Transport>,
+        store: Store,
     ) -> Result<Survivor, StartError> {
         let (me, life) = identity.settled().ok_or(StartError::Unsettled)?;
         let data_dir = identity.dir().to_owned();
-        let path = data_dir.join("log");
-        let store = blocking_io(move || Ok(Store::open(&path)));
-        let store = store.await.map_err(StoreError::Engine)??;
         let identity = Arc::new(identity);
         let keeper = ReplicaStarter {
             me,
@@ -67,15 +83,40 @@ impl Survivor {
             known_nodes: Arc::new(ArcSwap::from_pointee(Vec::new())),
             format: Arc::new(AtomicU16::new(1)),
         };
-        if keeper.look(GroupId::Catalog).await? != Found::Log {
-            return Err(StartError::NoCatalog);
-        }
-        let found = stored::read(&keeper.store, &data_dir, GroupId::Catalog, Catalog::new());
-        let found = found.await?;
-        match found.state.node(me) {
-            Some(_) => Ok(Survivor { keeper, found }),
-            None => Err(StartError::NoCatalog),
-        }
+        let group = GroupId::Catalog;
+        let store = &keeper.store;
+        let (found, damaged) = match keeper.look(group).await? {
+            Found::Log => (
+                stored::read(store, &data_dir, group, Catalog::new()).await?,
+                None,
+            ),
+            Found::Nothing
+                if keeper
+                    .identity
+                    .replica(group)
+                    .is_none_or(|known| !known.holds) =>
+            {
+                return Err(StartError::NoCatalog);
+            }
+            Found::Nothing | Found::Damaged => {
+                let aside = keeper.set_catalog_aside().await?;
+                (
+                    stored::salvage(store, &data_dir, group, Catalog::new()).await?,
+                    Some(aside),
+                )
+            }
+        };
+        found.state.node(me).ok_or(StartError::NoCatalog)?;
+        Ok(Survivor {
+            keeper,
+            found,
+            damaged,
+        })
+    }
+
+    /// The copy of the replica's files, if they are damaged. The catalog is then their valid part.
+    pub fn damaged(&self) -> Option<&Path> {
+        self.damaged.as_deref()
     }
 
     /// The catalog that a recovery would continue from.
@@ -90,7 +131,7 @@ impl Survivor {
 
     /// The index of its last log entry.
     pub fn last(&self) -> u64 {
-        self.found.last
+        self.found.last()
     }
 
     /// Whether an earlier recovery from this data directory was interrupted.
@@ -102,7 +143,7 @@ impl Survivor {
     pub fn voters(&self) -> Vec<&Node> {
         let mut voters: Vec<NodeId> = self
             .found
-            .voters
+            .voters()
             .iter()
             .flatten()
             .copied()
@@ -126,9 +167,9 @@ impl Survivor {
             Some(node) if node.at.node != me => {
                 is_of_life(voter, node.at.node, node.life) && lives(node)
             }
-            _ => voter == own,
+            _ => voter == own && self.damaged.is_none(),
         };
-        spare(&self.found.voters, votes) >= 0
+        spare(self.found.voters(), votes) >= 0
     }
 
     /// Recovers the catalog from this replica, and returns the new generation. `held` and `generations` come from the other
@@ -148,12 +189,23 @@ impl Survivor {
         generations: &[u64],
         actor: &str,
     ) -> Result<u64, StartError> {
-        let Survivor { keeper, found } = self;
+        let Survivor {
+            keeper,
+            found,
+            damaged,
+        } = self;
         let node = keeper.me;
         let life = keeper.life;
-        let known = found.state.generations().into_iter();
+        // The valid part may end before the entry that began the present generation.
+        let present = damaged.as_ref().map(|_| keeper.catalog_generation());
+        let known = found.state.generations().into_iter().chain(present);
         let generation = next_generation(known.chain(generations.iter().copied()), node);
         set_recovering(&keeper.identity, true).await?;
+        if damaged.is_some() {
+            found
+                .replace_log(&keeper.store, &keeper.data_dir, GroupId::Catalog)
+                .await?;
+        }
         let wanted = Wanted {
             id: GroupId::Catalog,
             generation,

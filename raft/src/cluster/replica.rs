@@ -2,8 +2,9 @@
 //!
 //! That depends on what the data directory holds: no log, a log of this generation, one of an earlier generation, or a damaged
 //! one. An untrustworthy log is wiped, and the replica rejoins as a new member, which is a learner until it is promoted. So a
-//! damaged log never votes (H-33).
+//! damaged log never votes (H-33). The catalog's files are kept; see [`damage`].
 
+use super::damage;
 use crate::boots::Boots;
 use crate::catalog::command::FirstVoter;
 use crate::catalog::recovery::FOUNDED;
@@ -171,6 +172,18 @@ impl ReplicaStarter {
             _ if older => seed,
             _ => true,
         };
+        if id == GroupId::Catalog && (found == Found::Damaged || lost) {
+            let aside = self.set_catalog_aside().await?;
+            let is_sole = damage::was_sole_voter(&self.data_dir);
+            if !older && is_sole.unwrap_or(first && wanted.voters.len() == 1) {
+                return Err(GroupError::SoleVoterDamaged { aside });
+            }
+            tracing::warn!(aside = %aside.display(), "kept a copy of the damaged catalog");
+        }
+        if keep && found == Found::Nothing {
+            // A snapshot without a log is left over from an interrupted wipe.
+            self.remove_snapshots(id).await?;
+        }
         if !keep {
             damages += 1;
             if damages > DAMAGES_MAX {
@@ -234,6 +247,25 @@ impl ReplicaStarter {
         }
     }
 
+    /// Copies the files of the damaged catalog, once for each damage, and returns the copy's path.
+    pub(super) async fn set_catalog_aside(&self) -> Result<PathBuf, GroupError> {
+        let group = GroupId::Catalog;
+        let damages = self
+            .identity
+            .replica(group)
+            .map_or(0, |known| known.damages);
+        let name = format!("damaged-catalog-{}-{damages}", self.catalog_generation());
+        let data_dir = self.data_dir.clone();
+        let copied = blocking_io(move || damage::set_aside(&data_dir, &name)).await;
+        copied.map_err(|error| {
+            let why = format!("its log is damaged, and cannot be copied aside: {error}");
+            GroupError::Files {
+                group,
+                source: std::io::Error::new(error.kind(), why),
+            }
+        })
+    }
+
     /// Inspects a group's log and snapshot without starting the replica.
     pub(super) async fn look(&self, id: GroupId) -> Result<Found, GroupError> {
         let recovered = match self.store.log(id).await {
@@ -248,9 +280,6 @@ impl ReplicaStarter {
             recovered.count == 0 && recovered.vote.is_none() && recovered.purged.is_none();
         let data_dir = self.data_dir.clone();
         if nothing {
-            // A snapshot without a log is left over from an interrupted wipe.
-            let removed = blocking_io(move || Snapshots::open(&data_dir, id)?.remove()).await;
-            removed.map_err(|source| GroupError::Files { group: id, source })?;
             return Ok(Found::Nothing);
         }
         let purged = recovered.purged.is_some().then_some(recovered.first);
@@ -273,6 +302,10 @@ impl ReplicaStarter {
     /// other node relies on.
     pub(super) async fn wipe(&self, id: GroupId) -> Result<(), GroupError> {
         self.store.wipe(id).await?;
+        self.remove_snapshots(id).await
+    }
+
+    async fn remove_snapshots(&self, id: GroupId) -> Result<(), GroupError> {
         let data_dir = self.data_dir.clone();
         blocking_io(move || Snapshots::open(&data_dir, id)?.remove())
             .await

@@ -42,6 +42,14 @@ pub enum GroupError {
         /// The group.
         group: GroupId,
     },
+    /// The catalog is damaged, and no other node votes in it.
+    #[error(
+        "the catalog in this data directory is damaged, and this node is its only voter. Nothing was deleted, and the files were copied to {aside}. Keep the valid part with `pontoon node recover-catalog --config FILE --accept-loss`"
+    )]
+    SoleVoterDamaged {
+        /// The copy of the damaged files.
+        aside: std::path::PathBuf,
+    },
     /// Its log was damaged too often.
     #[error(
         "the log of {group} was damaged 255 times on this disk: replace the disk, and start this node with an empty \

@@ -185,6 +185,9 @@ impl Core {
             Job::Wipe { group, reply } => {
                 reply.send(self.wipe(group)).ok();
             }
+            Job::Salvage { group, from, reply } => {
+                reply.send(self.salvage(group, from)).ok();
+            }
             Job::Sync { done } => self.waiting.push(done),
             Job::Probe { reply } => {
                 reply.send(self.engine.probe()).ok();
@@ -530,6 +533,26 @@ impl Core {
         }
         self.open.insert(group, open);
         Ok(recovered)
+    }
+
+    /// The valid entries of a damaged log, from an index up to the first flaw.
+    fn salvage(&mut self, group: GroupId, from: u64) -> Vec<Bytes> {
+        self.engine.open_broken();
+        let newest = self.trees(group).unwrap_or_default().into_iter().max();
+        // After an interrupted wipe, the newest tree is an outdated one.
+        let known = self.durable.groups.get(&group.number());
+        let mut records = Vec::new();
+        if let Some(tree) =
+            newest.filter(|tree| known.is_none_or(|known| tree.epoch >= known.epoch))
+        {
+            let mut each = |_, record| {
+                records.push(record);
+                true
+            };
+            let _up_to_the_flaw =
+                layout::entries(self.engine.as_mut(), tree, from, None, &mut each);
+        }
+        records
     }
 
     /// Starts a new epoch of a group, whose durable state is an empty tree.

@@ -3,8 +3,9 @@
 //! ```text
 //! log/            sled's files
 //! log.journal     batches that sled does not have yet
+//! log.journal.previous   the journal that this process found
 //! log.durable     the slots
-//! log.damaged/    sled's files, moved aside when they were unreadable and a group was wiped
+//! log.damaged/    sled's files, moved aside when they were unreadable and a group was wiped; then log.damaged-2, and so on
 //! ```
 //!
 //! A batch is durable once it is in the journal. It stays in memory until it is applied to sled together with others, and is
@@ -334,12 +335,22 @@ impl Engine for SledEngine {
         self.sled.as_ref().err().cloned()
     }
 
+    fn open_broken(&mut self) {
+        if self.sled.is_err()
+            && let Ok(sled) = Sled::open(&self.path)
+        {
+            self.sled = Ok(sled);
+        }
+    }
+
     fn restart(&mut self) -> io::Result<()> {
         self.sled = Err("it is being moved aside".into());
-        let aside = self.path.with_extension("damaged");
-        match fs::remove_dir_all(&aside) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
+        let mut aside = self.path.with_extension("damaged");
+        for number in 2_u32.. {
+            if !aside.try_exists()? {
+                break;
+            }
+            aside = self.path.with_extension(format!("damaged-{number}"));
         }
         remove_journal(&self.path)?;
         if is_used(&self.path)? {

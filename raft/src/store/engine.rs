@@ -125,6 +125,9 @@ pub trait Engine: Send + 'static {
     /// The reason why the map is unreadable, if it is. The slots are usable either way.
     fn broken(&self) -> Option<String>;
 
+    /// Tries to open a broken map, to read what is left. That may modify its files.
+    fn open_broken(&mut self) {}
+
     /// Moves the map aside, even a damaged one, and starts with an empty one.
     fn restart(&mut self) -> io::Result<()>;
 }

@@ -57,6 +57,11 @@ pub(super) enum Job {
     Sync {
         done: Done,
     },
+    Salvage {
+        group: GroupId,
+        from: u64,
+        reply: oneshot::Sender<Vec<Bytes>>,
+    },
     Probe {
         reply: oneshot::Sender<io::Result<()>>,
     },

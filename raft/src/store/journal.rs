@@ -45,8 +45,12 @@ impl Journal {
         })
     }
 
-    /// Replaces the previous journal, whose batches must be durable in sled.
+    /// Replaces the previous journal, whose batches must be durable in sled. It is kept until the next start, because it may turn
+    /// out to be damaged, with batches behind the damage.
     pub(super) fn begin(&self, path: &Path) -> io::Result<()> {
+        if path.exists() {
+            fs::rename(path, path.with_extension("journal.previous"))?;
+        }
         fs::rename(aside(path), path)?;
         match path.parent() {
             Some(parent) => File::open(parent)?.sync_all(),

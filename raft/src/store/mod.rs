@@ -8,7 +8,7 @@
 //! simulations. [`snapshot`] has the snapshot files. Nothing here depends on openraft: entries are framed records with an
 //! index.
 //!
-//! Damage is detected when a log is opened. A damaged log is rejected as a whole, and never repaired. If the last batch before
+//! Damage is detected when a log is opened. A damaged log is rejected as a whole; only an operator salvages its valid part. If the last batch before
 //! a crash is the damaged one, a single node can't tell whether it was acknowledged; see [`durable`].
 
 mod core;

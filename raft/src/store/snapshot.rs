@@ -106,7 +106,7 @@ impl Snapshots {
 
     /// Makes a complete file, up to `index`, the current snapshot, and removes the older ones.
     pub fn place(&self, index: u64, file: SnapshotFile) -> io::Result<SnapshotFile> {
-        let path = self.dir.join(format!("{index:020}.snap"));
+        let path = self.path_of(index);
         if file.path != path {
             File::open(&file.path)?.sync_all()?;
             fs::rename(&file.path, &path)?;
@@ -118,6 +118,19 @@ impl Snapshots {
             }
         }
         Ok(self.file(path))
+    }
+
+    /// Removes the snapshots that are newer than `index`: damaged ones, which would hide a salvaged state.
+    pub fn remove_after(&self, index: u64) -> io::Result<()> {
+        let kept = self.path_of(index);
+        for newer in self.finished()?.iter().filter(|path| **path > kept) {
+            remove(newer)?;
+        }
+        File::open(&self.dir)?.sync_all()
+    }
+
+    fn path_of(&self, index: u64) -> PathBuf {
+        self.dir.join(format!("{index:020}.snap"))
     }
 
     /// Whether the newest snapshot was found damaged since the last call.
@@ -144,15 +157,14 @@ impl Snapshots {
     /// Whether the newest snapshot is intact and covers all purged entries, which are those before `first`. An `InvalidData`
     /// error means that it is damaged.
     pub fn reaches(&self, first: Option<u64>) -> io::Result<bool> {
-        let Some(first) = first else { return Ok(true) };
         let Some(path) = self.finished()?.into_iter().max() else {
-            return Ok(false);
+            return Ok(first.is_none());
         };
         let index = path
             .file_stem()
             .and_then(|stem| stem.to_str()?.parse::<u64>().ok());
         self.file(path).read()?;
-        Ok(index.is_some_and(|index| index + 1 >= first))
+        Ok(index.is_some_and(|index| index + 1 >= first.unwrap_or(0)))
     }
 
     /// Removes all snapshots.

@@ -9,6 +9,7 @@ use super::engine::Engine;
 use super::error::StoreError;
 use super::job::{Job, Jobs, Queued, Recovered};
 use super::log;
+use bytes::Bytes;
 use pontoon_proto::id::GroupId;
 use std::path::Path;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -72,6 +73,13 @@ impl Store {
         let recovered = answer.await.map_err(|_| StoreError::Stopped)??;
         let log = log::Log::new(group, self.jobs.clone());
         Ok((log, recovered))
+    }
+
+    /// The framed entries of a damaged log, from an index up to the first flaw. That may modify the files, so copy them first.
+    pub async fn salvage(&self, group: GroupId, from: u64) -> Result<Vec<Bytes>, StoreError> {
+        let (reply, records) = oneshot::channel();
+        self.jobs.give(Job::Salvage { group, from, reply }).await?;
+        records.await.map_err(|_| StoreError::Stopped)
     }
 
     /// Permanently deletes a group's log, votes and marks, even if they are damaged. Earlier handles must no longer be used. A
