@@ -6,7 +6,7 @@
 //! 0.1.0 has format 5, and each later release one more. A feature gets a constant of its own, even if it shares its number.
 
 /// The newest format that this build applies.
-pub const FORMAT: u16 = 9;
+pub const FORMAT: u16 = 10;
 
 /// Limits on the sessions of tenants and versions.
 pub const LIMITS_FORMAT: u16 = 2;
@@ -58,3 +58,6 @@ pub const CLAIMS_FORMAT: u16 = 9;
 pub const ACME_RENEWAL_FORMAT: u16 = 9;
 /// `version set` changes every mutable setting, and the admin socket mints links.
 pub const ADMIN_FORMAT: u16 = 9;
+
+/// Replicas keep a running checksum of their entries, and store it in snapshots.
+pub const CHECKSUM_FORMAT: u16 = 10;

@@ -92,6 +92,12 @@ pub trait Machine: Clone + Debug + Send + Sync + Serialize + DeserializeOwned + 
         false
     }
 
+    /// The value from which the running checksum of entries starts, so that replicas which differ by then are found too. It must
+    /// never change between builds.
+    fn initial_checksum(&self) -> u32 {
+        0
+    }
+
     /// The next deadline, at which the leader proposes [`Machine::tick`].
     fn next_due(&self) -> Option<Clock>;
 

@@ -155,7 +155,7 @@ fn trouble(parts: &Parts) -> impl Fn() -> Option<String> + Send + Sync + 'static
                 explain::date(until)
             ))
         };
-        let stale = || freshness.stale().map(str::to_owned);
+        let stale = || freshness.trouble();
         let token = || match authority.as_ref()?.expiry()? {
             Expiry::Soon(_) => None,
             Expiry::Past(at) => Some(format!(

@@ -292,6 +292,15 @@ pub struct BeatReply {
     /// The index of the leader's last applied entry; 0 from releases up to 0.2.0.
     #[prost(uint64, tag = "6")]
     pub applied: u64,
+    /// An entry that the leader has applied. Releases up to 0.5.0 send none of the following fields.
+    #[prost(uint64, optional, tag = "7")]
+    pub checked_index: ::core::option::Option<u64>,
+    /// The leader's running checksum after that entry; absent before format 10.
+    #[prost(fixed32, optional, tag = "8")]
+    pub checksum: ::core::option::Option<u32>,
+    /// No entry after this one was committed when the heartbeat arrived.
+    #[prost(uint64, optional, tag = "9")]
+    pub read_index: ::core::option::Option<u64>,
 }
 /// One request on the `Ask` stream.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

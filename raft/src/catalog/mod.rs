@@ -400,6 +400,21 @@ impl Machine for Catalog {
         }
     }
 
+    fn initial_checksum(&self) -> u32 {
+        let mut checksum = 0;
+        let mut add = |bytes: &[u8]| checksum = crc32c::crc32c_append(checksum, bytes);
+        for key in self.keys() {
+            add(&key.hash);
+            add(&[u8::from(key.revoked)]);
+        }
+        self.tenants().for_each(|tenant| add(&tenant.id.to_bytes()));
+        self.functions()
+            .for_each(|function| add(&function.id.to_bytes()));
+        self.versions()
+            .for_each(|version| add(&version.id.to_bytes()));
+        checksum
+    }
+
     fn next_due(&self) -> Option<Clock> {
         None
     }

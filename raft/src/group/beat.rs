@@ -5,6 +5,7 @@
 //! Raft's own heartbeats does not (H-6, H-29). The leader's record of heartbeats is reset with each leadership.
 
 use super::core::{Core, Refused, node_number};
+use super::history::Checkpoint;
 use super::liveness::{CONNECTED, Heartbeat, State};
 use super::turns::Turns;
 use crate::maps::SortedMap;
@@ -34,6 +35,10 @@ pub(crate) struct BeatAnswer {
     pub(crate) tolerance: Option<i32>,
     /// The index of the leader's last applied entry.
     pub(crate) applied: u64,
+    /// The leader's running checksum. Releases up to 0.5.0 send none.
+    pub(crate) checkpoint: Option<Checkpoint>,
+    /// No entry after this one was committed when the heartbeat arrived. Releases up to 0.5.0 send none.
+    pub(crate) read_index: Option<u64>,
 }
 
 impl Core {
@@ -52,7 +57,7 @@ impl Core {
         self.beats.receive(member, profile, leaving);
         // Read before the confirmation, so that the confirmation covers it.
         let members = self.members();
-        self.confirmed().await?;
+        let read_index = self.confirmed().await?;
         let no_vote = members.as_ref().is_some_and(|members| {
             let votes = members.voters.iter().any(|set| set.contains(&member));
             members.committed && !votes
@@ -72,6 +77,8 @@ impl Core {
             no_vote,
             tolerance,
             applied: self.applied_index(),
+            checkpoint: self.history.latest(),
+            read_index: Some(read_index),
         })
     }
 
@@ -156,8 +163,25 @@ impl Core {
         metrics.borrow_watched().running_state.is_err()
     }
 
+    /// Sends a heartbeat, and compares this replica with the leader's.
     async fn beat(&self, to: NodeId) -> Result<BeatAnswer, Refused> {
-        let leaving = self.beats.leaving();
+        let applied = self.applied_index();
+        let answer = self.send_beat(to).await?;
+        if to == self.me {
+            self.history.lead();
+        } else if answer
+            .read_index
+            .is_some_and(|committed| committed < applied)
+        {
+            self.history.report(applied, to);
+        } else if let Some(checkpoint) = answer.checkpoint {
+            self.history.compare(checkpoint, to);
+        }
+        Ok(answer)
+    }
+
+    async fn send_beat(&self, to: NodeId) -> Result<BeatAnswer, Refused> {
+        let leaving = self.beats.leaving() || self.history.divergence().is_some();
         if to == self.me {
             return self.serve_beat(self.member, self.profile, leaving).await;
         }
@@ -178,6 +202,11 @@ impl Core {
                 no_vote: reply.no_vote,
                 tolerance: reply.failure_tolerance,
                 applied: reply.applied,
+                checkpoint: reply.checked_index.map(|index| Checkpoint {
+                    index,
+                    checksum: reply.checksum,
+                }),
+                read_index: reply.read_index,
             }),
             pb::Refusal::NotLeader => Err(Refused::NotLeader(node_number(reply.leader_node))),
             _ => Err(Refused::Unavailable),

@@ -4,6 +4,7 @@
 
 use super::core::Core;
 use super::error::GroupError;
+use super::history::History;
 use super::lanes::Forwards;
 use super::liveness::HeartbeatTracker;
 use super::log::{GroupLog, invalid};
@@ -84,11 +85,13 @@ async fn recover(
     let pristine = log.is_pristine();
     let replayed_upto = log.last().map(|last| last.index);
     let kind = machine.applier.kind();
+    let history = Arc::new(History::load(&snapshots).map_err(files)?);
     let replica = Replica::new(
         machine.applier,
         snapshots.clone(),
         replayed_upto,
         Some(log.clone()),
+        history.clone(),
     );
     let consensus = |why: String| GroupError::Consensus { group, why };
     let config = setup.timing.config(group.to_string(), setup.snapshot_every);
@@ -120,7 +123,7 @@ async fn recover(
         snapshots,
         origin,
         proposing,
-        beats,
+        (beats, history),
     );
     core.loops.spawn(election_hold::run(raft, vote_syncs));
     if let InitRole::First {
@@ -156,7 +159,7 @@ fn assemble(
     snapshots: Snapshots,
     origin: Origin,
     (pulse, kind, tick): (Arc<MachineTimes>, u8, Bytes),
-    beats: Arc<HeartbeatTracker>,
+    (beats, history): (Arc<HeartbeatTracker>, Arc<History>),
 ) -> Arc<Core> {
     let (queue, proposals) = mpsc::channel(propose::QUEUE);
     let proposer = Proposer::new(raft.clone(), proposals, pulse, kind, tick, setup.format);
@@ -169,6 +172,7 @@ fn assemble(
         member: setup.member,
         beats: beats.clone(),
     };
+    let storing = history.clone().store(setup.id, snapshots.clone());
     let mut running = Vec::new();
     let core = Arc::new_cyclic(|core| {
         let ((confirm, confirming), (reads, reading)) = confirm::questions(core.clone());
@@ -190,6 +194,7 @@ fn assemble(
             known_nodes: setup.known_nodes,
             hint: Mutex::default(),
             beats,
+            history,
             log,
             misses: watch::channel(0).0,
             confirm,
@@ -204,6 +209,7 @@ fn assemble(
         core.loops.spawn(run);
     }
     core.loops.spawn(proposer.run());
+    core.loops.spawn(storing);
     core.loops.spawn(core.log.clone().sync_idle_commit_marks());
     core.loops.spawn(successor.run());
     core.loops

@@ -2,6 +2,7 @@
 //!
 //! The typed handle and the RPC handlers share one [`Core`]. It deals only in encoded commands and replies.
 
+use super::history::History;
 use super::lanes::Forwards;
 use super::liveness::HeartbeatTracker;
 use super::log::GroupLog;
@@ -69,6 +70,7 @@ pub(crate) struct Core {
     pub(crate) hint: Mutex<Option<Hint>>,
     pub(crate) beats: Arc<HeartbeatTracker>,
     pub(crate) log: GroupLog,
+    pub(crate) history: Arc<History>,
     /// Number of proposal attempts that got no response from a leader.
     pub(crate) misses: watch::Sender<u64>,
     /// Confirms this node's leadership with a quorum, and returns the read index. Only used while this node leads.

@@ -4,6 +4,7 @@ use super::begin::{self, Untyped};
 use super::core::Core;
 use super::current::Current;
 use super::error::{GroupError, ProposeError, Unavailable};
+use super::history::Divergence;
 use super::liveness::HeartbeatTracker;
 use super::machine::Published;
 use super::setup::Setup;
@@ -193,7 +194,8 @@ impl<M: Machine> Group<M> {
         let deadline = clock::now() + within;
         let index = self.0.current.read_index(deadline).await?;
         let rest = deadline.saturating_duration_since(clock::now());
-        self.applied_at_least(index, rest).await
+        let state = self.applied_at_least(index, rest).await?;
+        self.divergence().map_or(Ok(state), |_| Err(Unavailable))
     }
 
     /// The state once this replica has applied the entry at `index`.
@@ -263,6 +265,11 @@ impl<M: Machine> Group<M> {
     /// Whether this replica has lacked an entry for 10 s although it reaches the leader.
     pub fn is_stuck(&self) -> bool {
         self.0.beats.is_stuck()
+    }
+
+    /// The finding that this replica differs from its leader, if it does. Linearizable reads then fail.
+    pub fn divergence(&self) -> Option<Divergence> {
+        self.core().history.divergence()
     }
 
     /// Whether a leader has reached this process since it started. Reaching the leader does not prove that.

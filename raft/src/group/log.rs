@@ -206,6 +206,11 @@ impl GroupLog {
         }
     }
 
+    /// The stored vote.
+    pub(super) fn vote(&self) -> Option<Vote> {
+        self.lock().vote
+    }
+
     /// The last entry's log id; `None` if there has never been one.
     pub(crate) fn last(&self) -> Option<LogId> {
         self.lock().last

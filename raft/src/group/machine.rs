@@ -10,6 +10,7 @@ mod tests;
 
 pub(crate) use published::{MachineTimes, Published};
 
+use super::history::{self, History};
 use super::log::{GroupLog, invalid};
 
 use super::types::{self, LogId, Payload, Replies, SnapshotMeta, StoredMembership, TypeConfig};
@@ -22,7 +23,7 @@ use openraft::entry::RaftEntry as _;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{OptionalSend, Snapshot};
 use pontoon_host::tasks::blocking_io;
-use pontoon_proto::format::FORMAT;
+use pontoon_proto::format::{CHECKSUM_FORMAT, FORMAT};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use std::io;
@@ -60,6 +61,8 @@ pub(crate) trait Applier: Send + Sync + 'static {
     fn publish(&mut self, index: u64, replaying: bool);
     /// Whether a command since the last call has withdrawn access; see [`Machine::withdraws_access`].
     fn take_withdrawal(&mut self) -> bool;
+    /// The value that starts the running checksum, if the last applied entry has a format with one.
+    fn initial_checksum(&self) -> Option<u32>;
     /// The first byte of this machine's records.
     fn kind(&self) -> u8;
     /// Captures the current state, to be serialized on another thread.
@@ -76,6 +79,8 @@ pub(crate) struct Typed<M: Machine> {
     /// The state has unpublished changes that no effect reports.
     silent: bool,
     has_withdrawn: bool,
+    /// The format of the last applied entry.
+    format: u16,
     /// The group's generation, as [`Published`] counts them.
     generation_count: u64,
     published: Arc<Published<M>>,
@@ -91,6 +96,7 @@ impl<M: Machine> Typed<M> {
             fresh: Vec::new(),
             silent: false,
             has_withdrawn: false,
+            format: 0,
             published,
         }
     }
@@ -111,6 +117,7 @@ impl<M: Machine> Applier for Typed<M> {
         }
         let now = self.machine.clock().advanced_to(batch.stamp);
         self.machine.set_format(batch.format);
+        self.format = batch.format;
         let mut replies = Replies::default();
         for command in &batch.commands {
             let command = codec::decode(command)?;
@@ -151,6 +158,10 @@ impl<M: Machine> Applier for Typed<M> {
         std::mem::take(&mut self.has_withdrawn)
     }
 
+    fn initial_checksum(&self) -> Option<u32> {
+        (self.format >= CHECKSUM_FORMAT).then(|| self.machine.initial_checksum())
+    }
+
     fn kind(&self) -> u8 {
         M::KIND
     }
@@ -184,6 +195,9 @@ pub(crate) struct Replica {
     replayed_upto: Option<u64>,
     /// `None` in tests of the state machine alone.
     log: Option<GroupLog>,
+    /// The running checksum of the applied entries.
+    checksum: Option<u32>,
+    history: Arc<History>,
 }
 
 impl Replica {
@@ -192,6 +206,7 @@ impl Replica {
         snapshots: Snapshots,
         replayed_upto: Option<u64>,
         log: Option<GroupLog>,
+        history: Arc<History>,
     ) -> Self {
         Self {
             applier: Some(applier),
@@ -200,6 +215,8 @@ impl Replica {
             membership: StoredMembership::default(),
             replayed_upto,
             log,
+            checksum: None,
+            history,
         }
     }
 
@@ -246,6 +263,13 @@ impl RaftStateMachine<TypeConfig> for Replica {
                 let (entry, responder) = item?;
                 let id = entry.log_id();
                 let fresh = self.replayed_upto.is_none_or(|upto| id.index > upto);
+                let record = match &entry.payload {
+                    Payload::Normal(record) => &record.0[..],
+                    _ => &[],
+                };
+                self.checksum = self
+                    .checksum
+                    .map(|checksum| history::extend(checksum, id, record));
                 let replies = match entry.payload {
                     Payload::Blank => Replies::default(),
                     Payload::Normal(record) => applier
@@ -259,6 +283,8 @@ impl RaftStateMachine<TypeConfig> for Replica {
                     }
                 };
                 self.last = Some(id);
+                self.checksum = self.checksum.or_else(|| applier.initial_checksum());
+                self.history.push(id, self.checksum);
                 answers.extend(responder.map(|responder| (responder, replies)));
             }
             if applier.take_withdrawal()
@@ -280,6 +306,7 @@ impl RaftStateMachine<TypeConfig> for Replica {
         let applier = self.applier.as_ref();
         Builder {
             meta: self.meta(),
+            checksum: self.checksum,
             view: applier.map(|applier| (applier.kind(), applier.view())),
             snapshots: self.snapshots.clone(),
         }
@@ -306,13 +333,18 @@ impl RaftStateMachine<TypeConfig> for Replica {
         let mut applier = self.applier.take().ok_or_else(gone)?;
         // Loading a million sessions takes seconds, and so does dropping the old state, so don't block a runtime thread.
         let reading = blocking_io(move || {
-            let (_, state) = snapshot.open()?;
+            let (file_meta, state) = snapshot.open()?;
             applier.restore(state)?;
             snapshots.place(index, snapshot)?;
             applier.publish(index, replaying);
-            Ok(applier)
+            Ok((applier, types::read_checksum(&file_meta)))
         });
-        self.applier = Some(reading.await?);
+        let (applier, checksum) = reading.await?;
+        self.applier = Some(applier);
+        self.checksum = checksum;
+        if let Some(last) = meta.last_log_id {
+            self.history.push(last, checksum);
+        }
         self.last = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         Ok(())
@@ -346,6 +378,7 @@ type Snapshot1 = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 /// Writes a captured state to a snapshot file.
 pub(crate) struct Builder {
     meta: SnapshotMeta,
+    checksum: Option<u32>,
     view: Option<(u8, WriteState)>,
     snapshots: Snapshots,
 }
@@ -361,7 +394,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let meta = self.meta.clone();
         let snapshots = self.snapshots.clone();
         let index = meta.last_log_id.map_or(0, |id| id.index);
-        let body = types::meta_body(&meta).map_err(invalid)?;
+        let body = types::file_meta_body(&meta, self.checksum).map_err(invalid)?;
         let snapshot = blocking_io(move || snapshots.write(index, machine, &body, view)).await?;
         Ok(Snapshot { meta, snapshot })
     }

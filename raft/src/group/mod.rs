@@ -9,6 +9,7 @@
 //! | `read`, `confirm` | linearizable reads |
 //! | `beat`, `liveness` | which nodes are connected to a quorum |
 //! | `succession`, `election_hold` | elections after a crash, and on slow disks |
+//! | `history` | whether this replica differs from its leader |
 //! | `members` | membership changes |
 //! | `machine`, `log`, `stored` | the state machine and the log, as openraft and offline tools see them |
 //! | `peer`, [`serve`], `notices` | outgoing and incoming messages |
@@ -25,6 +26,7 @@ mod forward;
 #[cfg(test)]
 mod golden;
 mod handle;
+mod history;
 mod lag;
 mod lanes;
 pub(crate) mod liveness;
@@ -48,5 +50,6 @@ pub mod types;
 
 pub use error::{GroupError, ProposeError, Unavailable};
 pub use handle::{Group, Proposed, Status};
+pub use history::Divergence;
 pub use setup::{InitRole, Setup};
 pub use types::Timing;

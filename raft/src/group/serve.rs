@@ -4,7 +4,7 @@ use super::core::{Core, Refused as Unanswered};
 use super::machine::Replica;
 use super::peer;
 use super::propose::{self, Outcome};
-use super::types::{self, Malformed, TypeConfig, Vote};
+use super::types::{self, LogId, Malformed, TypeConfig, Vote};
 use crate::codec::{self, Role};
 use crate::maps::SortedMap;
 use crate::member::{TimingProfile, node_of};
@@ -128,7 +128,7 @@ impl Registry {
         })
     }
 
-    /// Serves a replication stream. It ends at the first malformed message.
+    /// Serves a replication stream. It ends at the first message that is malformed, or contradicts an applied entry.
     pub async fn serve_append(
         &self,
         mut requests: BoxStream<'static, pb::AppendRequest>,
@@ -140,7 +140,16 @@ impl Registry {
         let core = self.core(first.envelope.as_ref())?;
         core.beats.set_reached();
         let requests = stream::iter([first]).chain(requests);
-        let rpcs = requests.map(|request| peer::from_pb_request(request).ok());
+        let replica = core.clone();
+        let rpcs = requests.map(move |request| {
+            peer::from_pb_request(request).ok().filter(|rpc| {
+                let ids = rpc
+                    .prev_log_id
+                    .into_iter()
+                    .chain(rpc.entries.iter().map(|entry| entry.log_id));
+                !is_contradicted(&replica, rpc.vote, ids)
+            })
+        });
         let rpcs = rpcs.take_while(|rpc| futures::future::ready(rpc.is_some()));
         let rpcs = rpcs.filter_map(futures::future::ready).boxed();
         // openraft ends the stream after a fatal error.
@@ -307,6 +316,9 @@ impl Registry {
             no_vote: word.no_vote,
             failure_tolerance: word.tolerance,
             applied: word.applied,
+            checked_index: word.checkpoint.map(|at| at.index),
+            checksum: word.checkpoint.and_then(|at| at.checksum),
+            read_index: word.read_index,
         }
     }
 }
@@ -320,6 +332,21 @@ fn authorizing_leader(followed: Vote, candidate: Vote) -> Option<Vote> {
     (term == Some(candidate.leader_id.term)).then_some(followed)
 }
 
+/// Whether a leader has other entries than this replica has applied, which is then recorded. Only a deposed leader may.
+fn is_contradicted(core: &Core, leader: Vote, ids: impl DoubleEndedIterator<Item = LogId>) -> bool {
+    // The vote is read second, so that it is at least that of the leader which committed those entries.
+    let index = core
+        .history
+        .contradiction(ids)
+        .filter(|_| core.log.vote() <= Some(leader));
+    index
+        .inspect(|index| {
+            core.history
+                .report(*index, node_of(leader.leader_id.node_id))
+        })
+        .is_some()
+}
+
 /// Receives a snapshot into a file, and gives it to the replica.
 async fn install(
     core: &Core,
@@ -330,6 +357,13 @@ async fn install(
     let vote = types::from_pb_vote(first.vote)?;
     let meta =
         types::read_meta(&first.meta).map_err(|_| Refused::Malformed("the metadata is damaged"))?;
+    if is_contradicted(core, vote, meta.last_log_id.into_iter())
+        || core.history.divergence().is_some()
+    {
+        return Err(Refused::Stopped(
+            "it differs from its leader, and keeps its data".to_owned(),
+        ));
+    }
     let received = match receive(file, first.data, chunks).await {
         Ok(()) => {
             let file = file.clone();

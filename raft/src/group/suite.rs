@@ -88,7 +88,7 @@ async fn group_log(store: &Store) -> GroupLog {
 fn replica(dir: &Path) -> Replica {
     let applier = Typed::new(Nothing, Arc::new(Published::new(&Nothing)));
     let snapshots = Snapshots::open(dir, GroupId::Catalog).unwrap();
-    Replica::new(Box::new(applier), snapshots, None, None)
+    Replica::new(Box::new(applier), snapshots, None, None, Arc::default())
 }
 
 /// A log that stays open, or is closed and opened again after every write.

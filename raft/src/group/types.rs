@@ -255,9 +255,28 @@ pub(crate) fn meta_body(meta: &SnapshotMeta) -> Result<Vec<u8>, Corrupt> {
     })
 }
 
-/// Reads a snapshot's metadata.
+/// The metadata in a snapshot's file: that body, followed by the replica's running checksum if it has one.
+pub(crate) fn file_meta_body(
+    meta: &SnapshotMeta,
+    checksum: Option<u32>,
+) -> Result<Vec<u8>, Corrupt> {
+    let mut body = meta_body(meta)?;
+    if let Some(checksum) = checksum {
+        body.extend(codec::encode(&checksum)?);
+    }
+    Ok(body)
+}
+
+/// Reads the running checksum from that metadata.
+pub(crate) fn read_checksum(body: &[u8]) -> Option<u32> {
+    let (_, checksum): (StoredMeta, u32) = codec::decode(body).ok()?;
+    Some(checksum)
+}
+
+/// Reads a snapshot's metadata, with a checksum or without.
 pub(crate) fn read_meta(body: &[u8]) -> Result<SnapshotMeta, Corrupt> {
-    let stored: StoredMeta = codec::decode(body)?;
+    let with_checksum = codec::decode::<(StoredMeta, u32)>(body).map(|(stored, _)| stored);
+    let stored = with_checksum.or_else(|_| codec::decode(body))?;
     let id = |(term, member, index)| log_id(term, member, index);
     Ok(SnapshotMeta {
         last_log_id: stored.last.map(id),
@@ -350,7 +369,11 @@ mod tests {
                 Membership::new_with_defaults(vec![[1].into()], BTreeSet::from([1, 2])),
             ),
         };
-        assert_eq!(read_meta(&meta_body(&meta).unwrap()).unwrap(), meta);
+        for checksum in [None, Some(0), Some(u32::MAX)] {
+            let body = file_meta_body(&meta, checksum).unwrap();
+            assert_eq!(read_meta(&body).unwrap(), meta);
+            assert_eq!(read_checksum(&body), checksum);
+        }
         let empty = SnapshotMeta::default();
         assert_eq!(read_meta(&meta_body(&empty).unwrap()).unwrap(), empty);
     }

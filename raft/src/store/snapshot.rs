@@ -32,6 +32,9 @@ pub const FORMAT: u16 = 1;
 /// Free space to leave for the logs, which grow while a snapshot is written.
 const ROOM: u64 = 16 * 1024 * 1024;
 
+/// The file, beside the snapshots, that marks a replica which differs from its leader.
+const DIVERGENCE: &str = "differs";
+
 /// Numbers the temporary files. It is process-wide, because a stopped replica may still be writing when its successor starts.
 static ASIDE: AtomicU64 = AtomicU64::new(0);
 
@@ -167,12 +170,34 @@ impl Snapshots {
         Ok(index.is_some_and(|index| index + 1 >= first.unwrap_or(0)))
     }
 
-    /// Removes all snapshots.
+    /// The stored note that this replica differs from its leader.
+    pub fn divergence(&self) -> io::Result<Option<String>> {
+        match fs::read(self.dir.join(DIVERGENCE)) {
+            Ok(text) => Ok(Some(String::from_utf8_lossy(&text).into_owned())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Stores or removes that note.
+    pub fn set_divergence(&self, text: Option<String>) -> io::Result<()> {
+        let path = self.dir.join(DIVERGENCE);
+        match text {
+            Some(text) => {
+                fs::write(&path, text)?;
+                File::open(&path)?.sync_all()?;
+            }
+            None => remove(&path)?,
+        }
+        File::open(&self.dir)?.sync_all()
+    }
+
+    /// Removes all snapshots, and that note.
     pub fn remove(&self) -> io::Result<()> {
         for path in self.finished()? {
             fs::remove_file(path)?;
         }
-        File::open(&self.dir)?.sync_all()
+        self.set_divergence(None)
     }
 
     fn file(&self, path: PathBuf) -> SnapshotFile {

@@ -217,7 +217,10 @@ fn replica(dir: &Path) -> (Replica, Arc<Published<Directory>>) {
     let published = Arc::new(Published::new(&empty));
     let applier = Box::new(Typed::new(empty, published.clone()));
     let snapshots = Snapshots::open(dir, GroupId::Catalog).unwrap();
-    (Replica::new(applier, snapshots, None, None), published)
+    (
+        Replica::new(applier, snapshots, None, None, Arc::default()),
+        published,
+    )
 }
 
 #[tokio::test]
