@@ -185,6 +185,17 @@ impl Directories for Replicas {
             .map_or(0, |group| group.generation())
     }
 
+    async fn has_lost_generation(
+        &self,
+        region: RegionId,
+        generation: u64,
+    ) -> Result<bool, Unanswered> {
+        let catalog = self.cluster.catalog().read(READ_WAIT).await;
+        Ok(catalog
+            .map_err(|_| Unanswered)?
+            .has_lost_generation(region, generation))
+    }
+
     fn has_quorum(&self, region: RegionId) -> bool {
         self.cluster
             .region(region)

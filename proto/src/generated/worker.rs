@@ -132,6 +132,12 @@ pub struct Hello {
     /// Set for a spare worker: how long a stateless call waits for other workers first, in milliseconds.
     #[prost(uint64, optional, tag = "23")]
     pub spare_after_ms: ::core::option::Option<u64>,
+    /// The newest generation of the home region's directory that the sidecar knows; 0 from releases up to 0.5.0.
+    #[prost(uint64, tag = "24")]
+    pub fence_generation: u64,
+    /// The highest binding index of that generation that it knows. It rejects older bindings of that slot.
+    #[prost(uint64, tag = "25")]
+    pub fence_index: u64,
 }
 /// A session that occupies one of the sidecar's slots.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

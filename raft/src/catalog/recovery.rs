@@ -7,6 +7,7 @@ use super::command::{Recovery, Reply, Setting, Skipped};
 use super::{Catalog, Outcome, Region};
 use pontoon_proto::format::SETTINGS_FORMAT;
 use pontoon_proto::id::NodeId;
+use pontoon_proto::id::RegionId;
 
 /// Node numbers that a recovery skips: more than can have joined since the replica was last in sync.
 const NODES: u64 = 1_000;
@@ -95,6 +96,17 @@ impl Catalog {
     pub fn next_generation(&self, region: &Region) -> u64 {
         let own = self.generations().into_iter().max().unwrap_or(FOUNDED);
         region.generation.max(own) + 1
+    }
+
+    /// Whether this generation of the catalog has started `generation` of a region's directory, but no longer records that. One that
+    /// an earlier generation of the catalog has started proves nothing: a recovery may lose entries.
+    pub fn has_lost_generation(&self, region: RegionId, generation: u64) -> bool {
+        let next = self
+            .region(region)
+            .map(|region| self.next_generation(region));
+        next.is_some_and(|next| {
+            next <= generation && next >> REGION_BITS == generation >> REGION_BITS
+        })
     }
 
     /// Starts a new generation, and skips all numbers that the lost voters may have assigned.

@@ -12,7 +12,7 @@ use super::hello::{
 };
 use super::sidecars::{NewStream, QUEUE, Registration, Report, Sender, try_send};
 use super::unauthenticated::ConnectionPermit;
-use super::{WorkerPort, takeover};
+use super::{WorkerPort, rollback, takeover};
 use crate::timeouts;
 use futures::StreamExt as _;
 use pontoon_net::tasks;
@@ -111,6 +111,7 @@ async fn attach<'a>(
         return Ok(Attached::Redirected(predecessor));
     }
     takeover::reject_duplicate_sidecar(directories, &hello)?;
+    rollback::check(directories, &hello).await?;
     let stream = NewStream {
         id: hello.stream,
         live: &hello.live_streams,

@@ -91,6 +91,13 @@ pub trait Directories: Send + Sync + 'static {
     /// The generation of a region's group; 0 when it is not known here.
     fn generation(&self, region: RegionId) -> u64;
 
+    /// Whether the catalog must have started this generation of a region's group, and lacks it by a linearizable read.
+    async fn has_lost_generation(
+        &self,
+        region: RegionId,
+        generation: u64,
+    ) -> Result<bool, Unanswered>;
+
     /// Whether a quorum of a region's group has recently confirmed a heartbeat of this node.
     fn has_quorum(&self, region: RegionId) -> bool;
 

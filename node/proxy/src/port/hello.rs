@@ -46,6 +46,8 @@ pub(super) struct AcceptedHello {
     pub(super) serving: bool,
     /// The sessions that it holds, each with the generation and the index of its binding.
     pub(super) held: BTreeMap<RequestId, (u64, u64)>,
+    /// The newest generation and binding index that it knows.
+    pub(super) fence: (u64, u64),
     pub(super) stream: StreamId,
     /// The sidecar's streams that this one does not replace.
     pub(super) live_streams: Vec<u64>,
@@ -240,6 +242,11 @@ pub(super) async fn accept_hello(
         },
         grant,
         serving: !hello.not_serving,
+        // Released sidecars report only their sessions.
+        fence: held
+            .values()
+            .copied()
+            .fold((hello.fence_generation, hello.fence_index), Ord::max),
         held,
         stream: StreamId {
             instance: hello.instance,

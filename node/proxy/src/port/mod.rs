@@ -22,6 +22,7 @@ mod reconcile;
 mod relaying;
 mod request;
 mod resumes;
+mod rollback;
 pub(crate) mod sidecars;
 
 mod takeover;

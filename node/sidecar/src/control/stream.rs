@@ -175,6 +175,7 @@ async fn attach<'a>(
         round_trip: Duration::ZERO,
     };
     let succession = incarnation.lock().succession;
+    let fence = incarnation.lock().slots.highest_fence();
     let connected = clock::now();
     let hello = Hello {
         worker_id: incarnation.id.to_bytes().to_vec().into(),
@@ -187,6 +188,8 @@ async fn attach<'a>(
         spare_after_ms: settings.spare_after.map(|after| after.as_millis() as u64),
         region: settings.region.clone(),
         held: incarnation.held(),
+        fence_generation: fence.generation,
+        fence_index: fence.index,
         name: settings.name.clone(),
         build: env!("CARGO_PKG_VERSION").to_owned(),
         idle_links: settings.spares.unwrap_or(1),

@@ -108,6 +108,19 @@ impl Slots {
         }
     }
 
+    /// The newest position in the directory's history that is known here. No directory may ever be behind it.
+    pub(crate) fn highest_fence(&self) -> Fence {
+        let generation = Fence {
+            generation: self.generation,
+            index: 0,
+        };
+        self.slots
+            .values()
+            .map(|slot| slot.fence)
+            .chain(self.takeover)
+            .fold(generation, Fence::max)
+    }
+
     /// Whether a binding was made before a takeover, so that another sidecar may have served it.
     pub(crate) fn predates_takeover(&self, fence: Fence) -> bool {
         self.takeover.is_some_and(|last| fence <= last)

@@ -246,6 +246,10 @@ impl Directories for Seen {
         1
     }
 
+    async fn has_lost_generation(&self, _: RegionId, _: u64) -> Result<bool, Unanswered> {
+        Ok(false)
+    }
+
     fn has_quorum(&self, _region: RegionId) -> bool {
         let at = self.boots.borrow().node;
         !self.group.cut_off.lock().unwrap().contains(&at)

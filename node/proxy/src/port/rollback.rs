@@ -1,0 +1,38 @@
+//! Detects that the cluster has gone back in time behind a running sidecar, for example by a restore of virtual machines (K-ATT-5).
+//!
+//! The sidecar's fences are then ahead of the log, and it would reject every new binding. They are never lowered, so it starts over
+//! under a new id. A lagging replica looks the same (H-4), so only a linearizable read is proof.
+
+use super::directories::Directories;
+use super::hello::{AcceptedHello, Rejection, read_directory, unavailable};
+use pontoon_proto::worker::refused::Reason;
+use pontoon_raft::directory::Directory;
+
+/// Rejects the worker id of a sidecar that knows a binding or a generation which the cluster has lost.
+pub(super) async fn check(
+    directories: &dyn Directories,
+    hello: &AcceptedHello,
+) -> Result<(), Rejection> {
+    if hello.grant.stateless || !is_ahead(directories, hello).await? {
+        return Ok(());
+    }
+    let text = "the cluster's data has gone back to an earlier state, and this worker's sessions have ended";
+    Err((Reason::WorkerId, text.to_owned()))
+}
+
+async fn is_ahead(directories: &dyn Directories, hello: &AcceptedHello) -> Result<bool, Rejection> {
+    let region = hello.region;
+    let (generation, index) = hello.fence;
+    if generation > directories.generation(region) {
+        let has_lost = directories.has_lost_generation(region, generation).await;
+        return has_lost.map_err(|_| unavailable("the catalog did not respond"));
+    }
+    let lacks_binding = |directory: &Directory| {
+        directory.last_binding_index() < index && directories.generation(region) == generation
+    };
+    Ok(directories
+        .replica(region)
+        .as_deref()
+        .is_some_and(lacks_binding)
+        && lacks_binding(&*read_directory(directories, region).await?))
+}
