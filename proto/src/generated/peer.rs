@@ -375,6 +375,9 @@ pub struct PingRequest {
     /// The nodes that the sender can't reach directly, and for which it may need a detour.
     #[prost(uint64, repeated, tag = "5")]
     pub unreached: ::prost::alloc::vec::Vec<u64>,
+    /// Zeros that fill whole packets, to find a path that drops large ones.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub padding: ::prost::bytes::Bytes,
 }
 /// Identifies a node's data directory, and the cluster that knows it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -467,6 +470,9 @@ pub struct PingReply {
     /// from releases up to 0.4.0.
     #[prost(btree_map = "uint64, uint64", tag = "16")]
     pub round_trips_us: ::prost::alloc::collections::BTreeMap<u64, u64>,
+    /// The request's padding, which tests the way back. Empty from releases up to 0.5.0.
+    #[prost(bytes = "bytes", tag = "17")]
+    pub padding: ::prost::bytes::Bytes,
 }
 /// One node's observations of a worker. Times are ages in milliseconds.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -582,8 +582,18 @@ impl Peers {
         to: NodeId,
         within: Duration,
     ) -> Result<(pb::PingReply, Duration), Unreachable> {
+        self.padded_hello(to, within, &[]).await
+    }
+
+    async fn padded_hello(
+        &self,
+        to: NodeId,
+        within: Duration,
+        padding: &'static [u8],
+    ) -> Result<(pb::PingReply, Duration), Unreachable> {
         let age = self.0.copies.age();
         let mut request = pb::PingRequest {
+            padding: padding.into(),
             envelope: Some(self.envelope()),
             age,
             unreached: self

@@ -25,6 +25,11 @@ const DISTANCE_SAMPLES: u32 = 5;
 /// The number of missed pings after which a node is logged as unresponsive.
 const SILENT: u32 = 3;
 
+/// Every eighth ping is larger than an Ethernet packet. Otherwise a path that drops such packets would only stall tunnels and
+/// replication, and get no detour (O-DET-1).
+const PADDED_EVERY: u64 = 8;
+const PADDING: &[u8] = &[0; 2048];
+
 /// The ping results of all other nodes.
 #[derive(Default)]
 pub(super) struct Pings {
@@ -227,7 +232,7 @@ pub(super) fn start(peers: &Peers) {
     let held = Arc::downgrade(&peers.0);
     tasks::spawn(tasks::Kind::Worker, "peer pulse", async move {
         let mut tick = wakes::ticks(EVERY);
-        loop {
+        for round in 1_u64.. {
             tick.tick().await;
             // Other tasks wake on the same tick. Let them run first, so that their work doesn't inflate the round trip.
             tokio::task::yield_now().await;
@@ -237,11 +242,14 @@ pub(super) fn start(peers: &Peers) {
             peers.0.pings.table().retain(|node, _| known.contains(node));
             peers.0.workers.retain(&known);
             peers.0.usage.retain(|node| known.contains(node));
+            // On such a path it stalls the connection, which is only of use if there can be a detour.
+            let is_padded = round.is_multiple_of(PADDED_EVERY) && peers.0.pings.table().len() > 1;
+            let padding = if is_padded { PADDING } else { &[] };
             let failures = join_all(known.into_iter().map(|node| {
                 let peers = &peers;
                 async move {
                     let asked = clock::now();
-                    let answer = peers.hello(node, EVERY).await;
+                    let answer = peers.padded_hello(node, EVERY, padding).await;
                     peers.report_refusal(node, answer.as_ref().err());
                     peers.report_silence(node, answer.as_ref().err());
                     let beat = answer.map(|(reply, rtt)| {

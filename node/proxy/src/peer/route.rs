@@ -7,8 +7,8 @@
 //!            direct probes have succeeded for 45 s, or they succeed and no detour does
 //! ```
 //!
-//! A probe is a ping on a new connection, so it changes the state of no link. A node names the peers that it can't reach in its
-//! pings, and the responses report which nodes can. A healthy cluster sends nothing for this.
+//! A probe is a large ping on a new connection, so it changes the state of no link, and fails on a path that drops large packets. A
+//! node names the peers that it can't reach in its pings, and the responses report which nodes can. A healthy cluster sends no probes.
 
 use super::link::{Dialer, Link, Path, PeerAddress};
 use super::{Class, Peers, peer_client};
@@ -30,6 +30,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timeout of a probe's ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Fills a packet of any common size, jumbo frames included.
+const PROBE_PADDING: &[u8] = &[0; 10 * 1024];
 
 /// How long the direct path must work before it replaces a working detour. A link that flaps faster is not used.
 const STABLE_AFTER: Duration = Duration::from_secs(45);
@@ -325,6 +328,7 @@ async fn probe(dialer: &Dialer, path: Path) -> Result<Duration, Arc<str>> {
     let (channel, _) = dialer.connect(path).await.map_err(|error| error.cause)?;
     let request = pb::PingRequest {
         envelope: dialer.peers.upgrade().map(|peers| Peers(peers).envelope()),
+        padding: PROBE_PADDING.into(),
         ..pb::PingRequest::default()
     };
     let address = &dialer.peer.address;
@@ -333,7 +337,7 @@ async fn probe(dialer: &Dialer, path: Path) -> Result<Duration, Arc<str>> {
         Some(Ok(reply)) if reply.get_ref().node == u64::from(dialer.node.0) => Ok(sent.elapsed()),
         Some(Ok(_)) => Err(format!("a different node responds at {address}").into()),
         Some(Err(status)) => Err(format!("{address}: {}", status.message()).into()),
-        None => Err(format!("{address} accepts connections, but does not respond").into()),
+        None => Err(format!("{address} accepts connections, but does not respond to a large ping: it may hang, or the path may have too small an MTU").into()),
     }
 }
 

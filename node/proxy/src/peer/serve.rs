@@ -351,6 +351,7 @@ impl Peer for PeerService {
                 .unwrap_or_default(),
             catalog_leader: self.catalog_leader(),
             round_trips_us: self.offer_detours(&request.unreached),
+            padding: request.padding,
             catalog_generations: self
                 .cluster
                 .as_ref()
