@@ -35,12 +35,15 @@ fn failed_seed_fails_a_run_of_several() {
 
 #[test]
 fn seed_replays_exactly() {
-    let [first, again] = [(); 2].map(|()| text(&simulate(&["--seed", "2"]).stdout));
-    assert!(first.contains("the digest of all packets"), "{first}");
-    for (one, other) in first.lines().zip(again.lines()) {
-        assert_eq!(one, other);
+    // The second seed draws an outage.
+    for seed in ["1", "2"] {
+        let [first, again] = [(); 2].map(|()| text(&simulate(&["--seed", seed]).stdout));
+        assert!(first.contains("the digest of all packets"), "{first}");
+        for (one, other) in first.lines().zip(again.lines()) {
+            assert_eq!(one, other);
+        }
+        assert_eq!(first, again);
     }
-    assert_eq!(first, again);
 }
 
 /// Asserts that one of `checks` detects the bug. Any change of the product changes the runs, so `recorded` is only a hint.

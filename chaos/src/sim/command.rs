@@ -46,6 +46,9 @@ pub struct Options {
     /// Run only lasting cuts between pairs of nodes
     #[arg(long, conflicts_with_all = ["bug", "pool", "names"])]
     pub detours: bool,
+    /// Run only lost quorums, unusable and damaged disks, and restores, on one to three nodes
+    #[arg(long, conflicts_with_all = ["bug", "pool", "names", "detours"])]
+    pub outages: bool,
     /// Print the log of all processes to stderr, with a filter such as info,pontoon_proxy=debug
     #[arg(long, requires = "seed", conflicts_with = "seeds")]
     pub log: Option<String>,
@@ -103,6 +106,7 @@ fn run_in_process(seed: u64, options: &Options) -> Result<Verdict, Error> {
         pool,
         names,
         detours,
+        outages,
         ..
     } = *options;
     let run = move || {
@@ -112,6 +116,8 @@ fn run_in_process(seed: u64, options: &Options) -> Result<Verdict, Error> {
             super::run_scenario(seed, shared, super::names::check)
         } else if detours {
             super::run_scenario(seed, shared, super::detours::check_alone)
+        } else if outages || (bug.is_none() && super::outages::is_drawn(seed)) {
+            super::run_scenario(seed, shared, super::outages::check)
         } else {
             super::run(seed, bug, shared)
         }
@@ -174,6 +180,7 @@ fn arguments(seed: u64, options: &Options) -> Vec<String> {
     arguments.extend(options.pool.then(|| "--pool".to_owned()));
     arguments.extend(options.names.then(|| "--names".to_owned()));
     arguments.extend(options.detours.then(|| "--detours".to_owned()));
+    arguments.extend(options.outages.then(|| "--outages".to_owned()));
     arguments
 }
 
@@ -241,7 +248,9 @@ fn describe_summary(mut summary: Summary, options: &Options) -> (String, Vec<Str
         "{runs} seeds, {failed} failed; a seed takes {median:.2?} (median), {p95:.2?} (p95)\n{coverage}"
     );
     let mut errors: Vec<String> = summary.failures.into_values().take(1).collect();
-    if options.bug.is_none() && !options.pool && !options.names && !options.detours {
+    if options.bug.is_none()
+        && !(options.pool || options.names || options.detours || options.outages)
+    {
         errors.extend(coverage.violations());
     }
     (output, errors)

@@ -40,6 +40,10 @@ enum Kind {
     /// Packets are dropped in both directions.
     Drop,
     DropOneWay,
+    /// Only large packets are dropped, in one direction or in both.
+    DropLarge {
+        is_mutual: bool,
+    },
     /// One node's new connections to the other are refused or dropped. Its open ones are reset, or continue.
     Firewall {
         rule: Firewall,
@@ -175,7 +179,17 @@ fn draw_cuts(random: &Random, nodes: &[Node], workers: &[Worker]) -> Vec<Cut> {
         Cut {
             from,
             to,
-            kind: random.weighted(&[(2, Kind::Drop), (1, Kind::DropOneWay), (2, firewall)]),
+            kind: random.weighted(&[
+                (2, Kind::Drop),
+                (1, Kind::DropOneWay),
+                (2, firewall),
+                (
+                    1,
+                    Kind::DropLarge {
+                        is_mutual: random.percent(50),
+                    },
+                ),
+            ]),
             workers: workers.map(|worker| worker.machine().ip()).collect(),
         }
     };
@@ -246,6 +260,12 @@ impl Scenario<'_> {
             match cut.kind {
                 Kind::Drop => network.partition(&[from.ip()], &[to.ip()]),
                 Kind::DropOneWay => network.cut_one_way(from.ip(), to.ip()),
+                Kind::DropLarge { is_mutual } => {
+                    network.drop_large_packets(from.ip(), to.ip());
+                    if is_mutual {
+                        network.drop_large_packets(to.ip(), from.ip());
+                    }
+                }
                 Kind::Firewall { rule, resets } => {
                     let port = to.address("peer");
                     network.set_firewall(Some(from.ip()), port, rule);

@@ -3,7 +3,7 @@
 //! A seed chooses the `deployment`, the load of the `clients`, the `faults`, the `cuts` of links and the actions of the
 //! `operator`. `consensus` and `replicas` check the nodes from inside during the run, `liveness` checks the recovery, and
 //! `history` checks what clients and workers have seen. Some runs end with a `pool` of workers under random load, or with `detours`. Runs for
-//! session `names` have a cluster of their own.
+//! session `names` and for `outages` have a cluster of their own.
 //! `command` runs many seeds, and `coverage` checks that they did enough.
 //! `docs/internals/simulation.md` lists the checks.
 
@@ -20,6 +20,7 @@ mod history;
 mod liveness;
 mod names;
 mod operator;
+mod outages;
 mod pool;
 mod random;
 mod replicas;
@@ -145,11 +146,7 @@ fn run(seed: u64, bug: Option<Bug>, verdict: Arc<Mutex<Verdict>>) -> String {
             let ends = run.replicas.ends(history.sessions.keys().copied());
             history.check(world, &deliveries, &ends, excuses);
         }
-        world.trace(format_args!(
-            "the digest of all packets is {:016x}",
-            world.sim.network().digest()
-        ));
-        world.sim.log()
+        finish(world)
     })
 }
 
@@ -167,8 +164,15 @@ fn run_scenario(
             verdict,
         };
         Box::pin(scenario(&world)).await;
-        world.sim.log()
+        finish(&world)
     })
+}
+
+/// Completes the trace, and returns the log.
+fn finish(world: &World) -> String {
+    let digest = world.sim.network().digest();
+    world.trace(format_args!("the digest of all packets is {digest:016x}"));
+    world.sim.log()
 }
 
 struct Run {

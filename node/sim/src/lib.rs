@@ -6,6 +6,7 @@
 //!
 //! The same seed gives the same run. `docs/internals/simulation.md` has the model and its limits.
 
+mod backup;
 mod client;
 mod cluster;
 mod function;
@@ -18,6 +19,7 @@ mod sidecar;
 mod sim;
 mod worker;
 
+pub use backup::Backup;
 pub use client::{Call, Client, Connection, Response};
 pub use cluster::Cluster;
 pub use function::Function;

@@ -14,10 +14,14 @@ use pontoon_ctl::exit::CommandError;
 use pontoon_ctl::{NodeVerb, Noun, members, verbs};
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::format::FORMAT;
+use pontoon_proxy::peer::{LocalNode, Peers};
+use pontoon_raft::catalog::command::Held;
 use pontoon_raft::cluster::Cluster as Groups;
+use pontoon_raft::cluster::recovery::Survivor;
 use pontoon_raft::group::network::Transport;
-use pontoon_raft::store::Store;
+use pontoon_raft::identity::Identity;
 use pontoon_raft::store::memory::SimulatedDisk;
+use pontoon_raft::store::{Store, StoreError};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use std::fs;
@@ -250,6 +254,32 @@ impl Node {
         self.process().exited().await
     }
 
+    /// Recovers the catalog from its disk, as `node recover-catalog` does after its checks. It must not be running.
+    pub async fn recover_catalog(&self) -> Result<(), String> {
+        let config = self.config().map_err(|error| error.to_string())?;
+        fs::remove_file(config.data_dir.join("lock")).ok();
+        let identity = Identity::open_stopped(
+            &config.data_dir,
+            config.join_tokens,
+            &config.name,
+            config.number(),
+        );
+        let identity = identity.map_err(|error| error.to_string())?;
+        let me = LocalNode {
+            cluster: identity.cluster(),
+            join_tokens: config.join_tokens,
+            name: config.name,
+            at: identity.at(),
+        };
+        let store = open_store(self.disk()).map_err(|error| error.to_string())?;
+        let recover = async {
+            let survivor =
+                Survivor::open_with_store(identity, Arc::new(Peers::new(me, None)), store).await?;
+            survivor.recover(Held::default(), &[], "test").await
+        };
+        recover.await.map(drop).map_err(|error| error.to_string())
+    }
+
     /// The log of all its processes.
     pub fn log(&self) -> String {
         self.process().log()
@@ -354,7 +384,7 @@ impl Node {
         Ok(Config::validate(raw, token, old.as_deref())?)
     }
 
-    /// Starts the groups on the simulated disk. A task replaces the storage thread.
+    /// Starts the groups on the simulated disk.
     fn start_groups(&self) -> StartGroups {
         let state = Arc::clone(&self.state);
         Box::new(move |identity, mut options| {
@@ -366,13 +396,7 @@ impl Node {
                 (state.disk.clone(), state.snapshot_every)
             };
             async move {
-                let (store, mut steps) = Store::stepped(Box::new(disk.engine()))?;
-                tasks::spawn(Kind::Worker, "store", async move {
-                    while steps.ready().await {
-                        sleep(disk.sync_time().max(millis(1))).await;
-                        steps.step();
-                    }
-                });
+                let store = open_store(disk)?;
                 let groups =
                     Groups::start_with_store(identity, options, store, snapshot_every).await?;
                 state.lock().groups = Some(groups.clone());
@@ -381,4 +405,16 @@ impl Node {
             .boxed()
         })
     }
+}
+
+/// Opens the store on a simulated disk. A task replaces the storage thread.
+fn open_store(disk: SimulatedDisk) -> Result<Store, StoreError> {
+    let (store, mut steps) = Store::stepped(Box::new(disk.engine()))?;
+    tasks::spawn(Kind::Worker, "store", async move {
+        while steps.ready().await {
+            sleep(disk.sync_time().max(millis(1))).await;
+            steps.step();
+        }
+    });
+    Ok(store)
 }

@@ -51,6 +51,11 @@ impl Network {
         self.routes.lock().partitions.insert((from, to));
     }
 
+    /// Drops the packets above 1,400 bytes from one machine to another, as a VPN with a wrong MTU does.
+    pub fn drop_large_packets(&self, from: IpAddr, to: IpAddr) {
+        self.routes.lock().small_packets_only.insert((from, to));
+    }
+
     /// Drops all packets between a machine and others, or stops doing so.
     pub fn set_isolated(&self, machine: IpAddr, isolated: bool) {
         self.routes.lock().machine(machine).isolated = isolated;

@@ -37,6 +37,7 @@ pub(super) struct Routes {
     /// By regions.
     pub(super) latencies: BTreeMap<(String, String), Duration>,
     pub(super) partitions: BTreeSet<(IpAddr, IpAddr)>,
+    pub(super) small_packets_only: BTreeSet<(IpAddr, IpAddr)>,
     pub(super) firewalls: BTreeMap<(Option<IpAddr>, SocketAddr), Firewall>,
     pub(super) digest: u64,
     /// See [`super::Network::observe_connections`].
@@ -80,6 +81,11 @@ impl Routes {
         is_up(from) && is_up(to) && !self.partitions.contains(&(from, to))
     }
 
+    /// Whether the path takes a packet with this much data.
+    pub(super) fn fits(&self, from: IpAddr, to: IpAddr, bytes: usize) -> bool {
+        bytes <= 1400 || !self.small_packets_only.contains(&(from, to))
+    }
+
     pub(super) fn latency(&self, from: IpAddr, to: IpAddr) -> Duration {
         match (self.machines.get(&from), self.machines.get(&to)) {
             (Some(one), Some(other)) if from != to => {
@@ -99,6 +105,7 @@ impl Routes {
     pub(super) fn heal(&mut self) {
         self.partitions.clear();
         self.firewalls.clear();
+        self.small_packets_only.clear();
         for machine in self.machines.values_mut() {
             machine.isolated = false;
             machine.delay = Duration::ZERO;

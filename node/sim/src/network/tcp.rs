@@ -258,7 +258,15 @@ impl Shared {
         if now < due {
             return Next::WaitUntil(due);
         }
-        let passes = self.passes(state);
+        let bytes = match &ours.queue[0].1 {
+            Segment::Data(data) => data.len(),
+            Segment::Fin | Segment::Reset => 0,
+        };
+        let passes = self.passes(state)
+            && self
+                .routes
+                .lock()
+                .fits(self.peers[side].0, self.peers[1 - side].0, bytes);
         let theirs = &state.ends[1 - side];
         let is_data = matches!(ours.queue[0].1, Segment::Data(_));
         let is_full = is_data && theirs.phase == Phase::Open && theirs.received.len() >= BUFFER;

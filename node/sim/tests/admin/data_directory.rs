@@ -3,53 +3,7 @@
 use crate::admin::support::{
     ONE_NODE, assert_contains, await_equal_replicas, duplicate, single_node, start_rejected,
 };
-use pontoon_raft::store::memory::SimulatedDisk;
-use pontoon_sim::{Cluster, Node, run};
-use std::collections::BTreeMap;
-use std::fs;
-use std::path::{Path, PathBuf};
-
-/// A copy of all data of a node.
-struct Backup {
-    /// By their paths in the data directory.
-    files: BTreeMap<PathBuf, Vec<u8>>,
-    disk: SimulatedDisk,
-}
-
-impl Backup {
-    fn of(node: &Node) -> Backup {
-        let root = node.directory();
-        let mut files = BTreeMap::new();
-        let mut directories = vec![root.clone()];
-        while let Some(directory) = directories.pop() {
-            for entry in fs::read_dir(directory).expect("a directory") {
-                let path = entry.expect("an entry").path();
-                if path.is_dir() {
-                    directories.push(path);
-                } else {
-                    let relative = path.strip_prefix(&root).expect("a path below the root");
-                    files.insert(relative.to_owned(), fs::read(&path).expect("a file"));
-                }
-            }
-        }
-        files.remove(Path::new("lock"));
-        Backup {
-            files,
-            disk: node.disk().copy(),
-        }
-    }
-
-    /// Replaces the data of a node that is not running.
-    fn restore(&self, node: &Node) {
-        node.wipe();
-        node.set_disk(self.disk.copy());
-        for (path, content) in &self.files {
-            let path = node.directory().join(path);
-            fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
-            fs::write(path, content).expect("a writable directory");
-        }
-    }
-}
+use pontoon_sim::{Backup, Cluster, Node, run};
 
 #[test]
 fn restored_backup_is_rejected_and_empty_data_directory_catches_up() {

@@ -1,0 +1,74 @@
+//! Damages the end of one node's catalog log. The files must be kept, and the earlier keys must work again: from the other nodes, or
+//! after the recovery that the sole voter asks for (O-DMG-1).
+
+use super::{RECOVERED_WITHIN, Scenario};
+use pontoon_sim::secs;
+
+pub(super) async fn check(scenario: &Scenario<'_>) {
+    let Scenario {
+        world,
+        random,
+        nodes,
+        ..
+    } = scenario;
+    world.count("runs with a damaged catalog");
+    let node = random.pick(nodes);
+    scenario.create_keys(node, 8).await;
+    world.sim.advance(secs(2)).await;
+    let status = node.groups().expect("it runs").catalog().status();
+    node.kill();
+    let disk = node.disk();
+    if random.percent(50) {
+        world.trace(format_args!("{} loses its last writes", node.name));
+        disk.forget(4 + random.below(3));
+    } else {
+        world.trace(format_args!("a bit flips at {}", node.name));
+        disk.flip(0, disk.count(0) - 1 - random.below(3), &mut |end| {
+            random.below(end)
+        });
+    }
+    let values = disk.count(0);
+    node.start();
+    world.sim.advance(secs(5)).await;
+
+    if !node
+        .directory()
+        .join("damaged-catalog-1-0/snapshots/group-0")
+        .is_dir()
+    {
+        return world.fail("damage", "the damaged catalog was not set aside");
+    }
+    if status.votes && status.voters.len() == 1 {
+        world.count("damaged sole voters");
+        let exit = node.process().exit();
+        if !exit
+            .as_ref()
+            .is_some_and(|exit| exit.text.contains("recover-catalog"))
+            || disk.count(0) != values
+        {
+            return world.fail(
+                "damage",
+                format_args!("the sole voter has not kept its catalog and exited: {exit:?}"),
+            );
+        }
+        if let Err(error) = node.recover_catalog().await {
+            return world.fail("damage", error);
+        }
+        node.start();
+    }
+    let check = async || {
+        for node in nodes {
+            if !scenario.serves(node, &scenario.stateless).await
+                || scenario.create_key(node).await.is_none()
+            {
+                return Err(format!(
+                    "{} does not serve the old key, or creates none",
+                    node.name
+                ));
+            }
+        }
+        Ok(())
+    };
+    scenario.expect("damage", RECOVERED_WITHIN, check).await;
+    scenario.expect_no_divergence();
+}
