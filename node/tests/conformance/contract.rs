@@ -36,6 +36,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("C-MOD-7", "needs --models: models.rs"),
     ("C-ANY-11", "needs a version without sessions: probes.rs"),
     ("C-ANY-12", "needs a version without sessions: models.rs"),
+    ("C-ANY-13", "needs a lost quorum: uncommitted_workers.rs"),
     (
         "C-FWD-14",
         "needs a sidecar with a server key: server_keys.rs",
@@ -49,6 +50,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("C-OBJ-3", "needs --api openai: objects.rs"),
     ("C-NAM-5", "needs a session key: session_names.rs"),
     ("C-KEY-8", "needs a key with rules: allow.rs"),
+    ("C-KEY-9", "needs a lost quorum: uncommitted_workers.rs"),
     ("C-COR-4", "needs a session token: allow.rs"),
     ("C-WSP-3", "needs a session token: allow.rs"),
     ("C-ERR-23", "needs several versions: session_names.rs"),

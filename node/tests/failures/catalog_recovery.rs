@@ -218,3 +218,42 @@ fn interrupted_recovery_must_be_repeated_before_the_node_starts() {
         |all| all["catalog"].connected,
     );
 }
+
+/// Adds the tenant `early`, restarts the node so that sled has it, adds `late`, and kills the node.
+fn write_and_kill(settings: &Settings, folder: &Path) {
+    for tenants in [&["early"][..], &["late-1", "late-2", "late-3"]] {
+        let node = settings.start("n1", folder);
+        tenants.iter().for_each(|name| create_tenant(&node, name));
+        node.kill();
+    }
+}
+
+#[test]
+fn o_dmg_1_sole_node_keeps_its_damaged_catalog_and_recovers_the_valid_part() {
+    let _turn = turn();
+    for (file, last_kept) in [("log.journal", "early"), ("log.durable", "late-3")] {
+        let folder = folder();
+        let settings = members(&folder, 1).remove(0);
+        let data = settings.data();
+        write_and_kill(&settings, &folder);
+        fs::write(data.join(file), "").expect("a writable file");
+        for _ in 0..2 {
+            let error = settings.start("n1", &folder).await_rejection(1);
+            assert!(error.contains("node recover-catalog"), "{error}");
+        }
+        let recover_and_check = || {
+            let report = cli::run(&mut recover(&folder, "n1", &["--accept-loss"]));
+            assert!(report.contains("Its files are damaged"), "{report}");
+            let node = settings.start("n1", &folder);
+            await_tenants(&node, ADMIN_TOKEN, &["early", last_kept]);
+            create_tenant(&node, "after");
+            node.kill();
+        };
+        recover_and_check();
+
+        // The copy is still there, and the operating guide's commands put it back.
+        let put_back = "rm -r log log.* snapshots/group-0 && cp -a damaged-catalog-1-0/. .";
+        cli::run(Command::new("sh").args(["-c", put_back]).current_dir(&data));
+        recover_and_check();
+    }
+}

@@ -41,6 +41,23 @@ fn o_det_1_detour_takes_the_shortest_path_and_leaves_a_draining_node() {
 }
 
 #[test]
+fn o_det_1_link_that_drops_large_packets_gets_a_detour_and_keeps_it() {
+    run(async |sim| {
+        let nodes = Cluster::start(&sim, &Cluster::ONE_REGION).await.nodes();
+        sim.network()
+            .drop_large_packets(nodes[1].ip(), nodes[0].ip());
+        for warning in [
+            "n1 reaches n2 only through n3",
+            "n2 reaches n1 only through n3",
+        ] {
+            await_health(&sim, &nodes[2], 15, warning).await;
+        }
+        sim.advance(secs(120)).await;
+        assert!(!sim.log().contains("direct connection to a peer restored"));
+    });
+}
+
+#[test]
 fn o_det_2_raft_leaves_a_detour_after_healing() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;

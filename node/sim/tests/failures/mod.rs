@@ -9,6 +9,7 @@ mod setup;
 
 mod connect;
 mod detours;
+mod disks;
 mod drain;
 mod membership;
 mod new_address;
@@ -20,3 +21,4 @@ mod restore;
 mod second_cluster;
 mod session_ends;
 mod stale_replicas;
+mod uncommitted_workers;
