@@ -6,7 +6,6 @@ use pontoon_proto::connect::{GRACE_DEFAULT, ROUND_TRIP_MAX};
 use pontoon_proto::ticket;
 use pontoon_raft::directory::session::{ENTER_MARGIN, TOMBSTONE};
 use pontoon_raft::directory::worker::DETACH_GRACE;
-
 use std::time::Duration;
 
 const fn ms(duration: Duration) -> u128 {

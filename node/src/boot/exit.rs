@@ -6,7 +6,6 @@ use crate::admin;
 use pontoon_net::drain::Stage;
 use pontoon_net::shutdown::Signals;
 use pontoon_net::{clock, tasks};
-
 use pontoon_proxy::peer::Peers;
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::identity::SECOND_CLUSTER_EXPORT;

@@ -2,7 +2,6 @@
 //! detects that it has been removed or replaced.
 
 use super::addresses::{self, Addresses, Reachability};
-
 use crate::admin;
 use crate::config::Config;
 use pontoon_net::log::RepeatFilter;

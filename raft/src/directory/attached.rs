@@ -5,7 +5,6 @@
 
 use super::Directory;
 use super::command::{DrainReason, SidecarHost};
-
 use super::worker::{Attachment, Worker};
 use pontoon_proto::id::{FunctionId, KeyId, NodeId, RegionId, VersionId, WorkerId};
 use std::borrow::Cow;

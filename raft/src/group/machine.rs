@@ -12,7 +12,6 @@ pub(crate) use published::{MachineTimes, Published};
 
 use super::history::{self, History};
 use super::log::{GroupLog, invalid};
-
 use super::types::{self, LogId, Payload, Replies, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::codec::{self, Corrupt, Role};
 use crate::machine::{Clock, Machine};

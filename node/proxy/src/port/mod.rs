@@ -48,10 +48,9 @@ use bytes::Bytes;
 use links::IdleLinks;
 use pontoon_proto::connect::GRACE_DEFAULT;
 use pontoon_proto::id::{NodeBoot, VersionId};
-use pontoon_raft::directory::Directory;
-
 use pontoon_proto::worker::node_message::Message;
 use pontoon_proto::worker::{NodeDraining, NodeStaying, OpenTunnel};
+use pontoon_raft::directory::Directory;
 use relaying::Relays;
 use std::sync::Arc;
 use std::time::Duration;

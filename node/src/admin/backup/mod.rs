@@ -23,7 +23,6 @@ use pontoon_proto::grpc::Replies;
 use pontoon_raft::catalog::Catalog;
 use std::io;
 use std::path::Path;
-
 use tonic::{Response, Status, Streaming};
 
 /// Maximum number of conflicts in a response. More than that can't be fixed record by record anyway.
