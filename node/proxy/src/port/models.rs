@@ -87,11 +87,12 @@ impl ModelWatch {
             let own = (!is_current).then(|| (version, list.clone()));
             directories.attached().set_list(worker, own);
         }
-        let first = directories.replica(hello.region).and_then(|replica| {
-            let first = replica.attached(replica.worker(worker)?).next()?;
+        let first = || {
+            let view = directories.local_directory(hello.region)?;
+            let first = view.attached(view.worker(worker)?).next()?;
             Some(first.node)
-        });
-        if (is_current && gone.is_empty()) || first != Some(node) || !is_due(self.proposed) {
+        };
+        if (is_current && gone.is_empty()) || !is_due(self.proposed) || first() != Some(node) {
             return;
         }
         // The first report must not wait behind the note that there is none.
