@@ -372,8 +372,9 @@ impl<'a> Control<'a> {
     fn only_worker(&self) -> Option<OnlyWorker> {
         let directories = &self.port.directories;
         let hello = &self.hello;
+        // Each ping asks, and each commit outdates a view. With a quorum, the replica is about to have all workers.
         let directory = |region| {
-            if hello.grant.stateless {
+            if hello.grant.stateless && !directories.has_quorum(region) {
                 directories.local_directory(region)
             } else {
                 directories.replica(region)
