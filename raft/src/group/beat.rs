@@ -168,7 +168,10 @@ impl Core {
         let applied = self.applied_index();
         let answer = self.send_beat(to).await?;
         if to == self.me {
-            self.history.lead();
+            // A leader's read index is at least that of its own first entry.
+            if answer.read_index <= Some(answer.applied) {
+                self.history.lead();
+            }
         } else if answer
             .read_index
             .is_some_and(|committed| committed < applied)

@@ -8,8 +8,9 @@
 //!
 //! Nothing is repaired, because this replica may be the better copy. The finding is stored, so that it survives a restart.
 
-use super::types::LogId;
+use super::types::{LogId, Vote};
 use crate::codec::HEADER;
+use crate::member::node_of;
 use crate::store::snapshot::Snapshots;
 use parking_lot::Mutex;
 use pontoon_host::tasks::blocking_io;
@@ -67,6 +68,8 @@ struct State {
     recent: VecDeque<(LogId, Option<u32>)>,
     /// A leader's checkpoint that this replica has not reached yet.
     expected: Option<(Checkpoint, NodeId)>,
+    /// The last leader that has contradicted an applied entry.
+    rejected: Option<Vote>,
 }
 
 impl State {
@@ -189,6 +192,16 @@ impl History {
         differs.then_some(theirs.index)
     }
 
+    /// Records a leader's contradiction. This replica then ignores that leader, so that a majority of such replicas elects its own.
+    pub(super) fn reject(&self, leader: Vote, index: u64) {
+        self.state.lock().rejected = Some(leader);
+        self.report(index, node_of(leader.leader_id.node_id));
+    }
+
+    pub(super) fn rejects(&self, leader: Vote) -> bool {
+        self.state.lock().rejected == Some(leader)
+    }
+
     /// Records a proof. The first one stays.
     pub(super) fn report(&self, index: u64, leader: NodeId) {
         self.divergence.send_if_modified(|found| {
@@ -198,7 +211,7 @@ impl History {
         });
     }
 
-    /// Ends the finding, because a quorum has confirmed this replica as the leader. The others compare with it now.
+    /// Ends the finding, because a quorum has accepted this replica's log. The others compare with it now.
     pub(super) fn lead(&self) {
         self.divergence
             .send_if_modified(|found| found.take().is_some());

@@ -335,16 +335,16 @@ fn authorizing_leader(followed: Vote, candidate: Vote) -> Option<Vote> {
 /// Whether a leader has other entries than this replica has applied, which is then recorded. Only a deposed leader may.
 fn is_contradicted(core: &Core, leader: Vote, ids: impl DoubleEndedIterator<Item = LogId>) -> bool {
     // The vote is read second, so that it is at least that of the leader which committed those entries.
-    let index = core
-        .history
-        .contradiction(ids)
-        .filter(|_| core.log.vote() <= Some(leader));
-    index
-        .inspect(|index| {
-            core.history
-                .report(*index, node_of(leader.leader_id.node_id))
-        })
-        .is_some()
+    let index = core.history.contradiction(ids);
+    // A deposed leader must learn that from the reply.
+    let is_current = core.log.vote() <= Some(leader);
+    if !is_current {
+        return false;
+    }
+    if let Some(index) = index {
+        core.history.reject(leader, index);
+    }
+    core.history.rejects(leader)
 }
 
 /// Receives a snapshot into a file, and gives it to the replica.

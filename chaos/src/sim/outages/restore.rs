@@ -79,9 +79,9 @@ pub(super) async fn check(scenario: &Scenario<'_>) {
     repair(scenario).await;
 }
 
-/// Writes to all groups. After a restart, the lost entries have the same terms as those that will replace them.
+/// Writes to all groups. After one restart, the lost entries have the same terms as those that will replace them, and after more, higher ones.
 async fn go_on(scenario: &Scenario<'_>) {
-    if scenario.random.percent(50) {
+    for _ in 0..*scenario.random.pick(&[0, 0, 1, 1, 3]) {
         scenario.world.trace("all nodes restart");
         scenario.nodes.iter().for_each(Node::kill);
         scenario.expect_recovery().await;

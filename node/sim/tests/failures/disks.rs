@@ -183,6 +183,39 @@ fn o_div_1_replica_that_differs_is_reported_and_repaired_as_the_guide_says() {
 }
 
 #[test]
+fn o_div_1_majority_elects_its_own_leader_if_a_newer_copy_contradicts_it() {
+    run(async |sim| {
+        let setup = Setup::start(&sim, &Cluster::ONE_REGION, &["--stateless"]).await;
+        let nodes = setup.cluster.nodes();
+        let older = [0, 1].map(|index| Backup::of(&nodes[index]));
+        for _ in 0..6 {
+            setup.cluster.leader("catalog").await.kill();
+            setup.cluster.start_all().await;
+        }
+        nodes.iter().for_each(Node::kill);
+        for (node, backup) in nodes.iter().zip(older) {
+            backup.restore(node);
+            node.start();
+        }
+        await_readiness(&sim, &nodes[0], 200).await;
+        let key = create_key(&nodes[0], &setup.function).await;
+        nodes[2].start();
+
+        await_bad_health(&sim, &nodes[0], "differs from that of node").await;
+        sim.advance(secs(30)).await;
+        create_key(&nodes[0], &setup.function).await;
+        for (node, code) in nodes.iter().zip([Code::Ok, Code::Ok, Code::Unavailable]) {
+            assert_eq!(
+                setup.client.sum(node, &key, &[]).await.code,
+                code,
+                "{}",
+                node.name
+            );
+        }
+    });
+}
+
+#[test]
 fn o_div_1_upgrade_and_snapshots_raise_no_alarm() {
     run(async |sim| {
         let cluster = Cluster::new(&sim, &Cluster::ONE_REGION);
