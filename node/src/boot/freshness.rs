@@ -113,8 +113,14 @@ impl Freshness {
         let mut check = wakes::ticks(CHECK_EVERY);
         let mut logged = self.stale();
         let mut exported = None;
+        let mut region_begun = self.cluster.region_begun();
         loop {
-            check.tick().await;
+            // A replica may start with a stored finding.
+            tokio::select! {
+                biased;
+                _ = check.tick() => {}
+                Ok(()) = region_begun.changed() => {}
+            }
             // An empty directory serves no calls, and stays empty while the autopilot is paused.
             let regions = self.cluster.regions();
             let mut begun = regions
