@@ -204,11 +204,15 @@ fn check(survivor: &Survivor, answers: &BTreeMap<NodeId, PingReply>) -> Result<(
         )
     };
     if let Some(said) = answers.values().find(later) {
+        let step = survivor.damaged().map_or(
+            "",
+            |_| "write `no` to the file sole-voter in the data directory, ",
+        );
         let from = said.catalog_generations.last().copied();
         let from = from.and_then(begun_from);
         let from = from.and_then(|node| survivor.catalog().node(node));
         return Err(format!(
-            "node {} already has a catalog that was recovered from {}: start this node, and it will follow",
+            "node {} already has a catalog that was recovered from {}: {step}start this node, and it will follow",
             said.name,
             from.map_or("another node", |node| node.name.as_str())
         ));

@@ -229,6 +229,33 @@ fn write_and_kill(settings: &Settings, folder: &Path) {
 }
 
 #[test]
+fn o_dmg_1_damaged_sole_voter_follows_a_catalog_that_was_recovered_from_its_learner() {
+    let _turn = turn();
+    let folder = folder();
+    let first = members(&folder, 1).remove(0);
+    let second = first.clone().joining("n2", REGION, &folder);
+    let n1 = first.start("n1", &folder);
+    let n2 = second.start("n2", &folder);
+    n2.joins(ADMIN_TOKEN);
+    create_tenant(&n2, "kept");
+    n1.kill();
+    n2.kill();
+    fs::remove_dir_all(first.data().join("log")).expect("a log");
+    let error = first.start("n1", &folder).await_rejection(1);
+    assert!(
+        error.contains("write `no` to the file sole-voter"),
+        "{error}"
+    );
+
+    cli::run(&mut recover(&folder, "n2", &["--accept-loss"]));
+    let _n2 = second.start("n2", &folder);
+    fs::write(first.data().join("sole-voter"), "no\n").expect("a writable file");
+    let n1 = first.start("n1", &folder);
+    await_tenants(&n1, ADMIN_TOKEN, &["kept"]);
+    create_tenant(&n1, "after");
+}
+
+#[test]
 fn o_dmg_1_sole_node_keeps_its_damaged_catalog_and_recovers_the_valid_part() {
     let _turn = turn();
     for (file, last_kept) in [("log.journal", "early"), ("log.durable", "late-3")] {

@@ -40,6 +40,16 @@ pub(super) fn set_aside(data_dir: &Path, name: &str) -> io::Result<PathBuf> {
     Ok(aside)
 }
 
+/// Gives a copy another name if the catalog has become sound without a recovery, so that its next damage is copied too. Blocks.
+pub(super) fn retire_copy(data_dir: &Path, name: &str) -> io::Result<()> {
+    let copy = data_dir.join(name);
+    let mut names = (1_u32..).map(|number| copy.with_extension(number.to_string()));
+    match names.find(|unused| !unused.exists()) {
+        Some(unused) if copy.try_exists()? => fs::rename(&copy, unused),
+        _ => Ok(()),
+    }
+}
+
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     if from.is_dir() {
         fs::create_dir_all(to)?;
@@ -69,7 +79,7 @@ pub(super) fn was_sole_voter(data_dir: &Path) -> Option<bool> {
 }
 
 /// Records that for the next start. Blocks.
-fn set_sole_voter(data_dir: &Path, is_sole: bool) -> io::Result<()> {
+pub(super) fn set_sole_voter(data_dir: &Path, is_sole: bool) -> io::Result<()> {
     if was_sole_voter(data_dir) == Some(is_sole) {
         return Ok(());
     }
@@ -89,10 +99,13 @@ pub(super) async fn follow_voters(catalog: Group<Catalog>, data_dir: PathBuf) {
         let status = catalog.status();
 
         let is_sole = status.votes && status.voters.len() == 1;
-        if !status.voters.is_empty() && recorded.replace(is_sole) != Some(is_sole) {
+        if !status.voters.is_empty() && recorded != Some(is_sole) {
             let data_dir = data_dir.clone();
-            if let Err(error) = blocking_io(move || set_sole_voter(&data_dir, is_sole)).await {
-                tracing::warn!(%error, "cannot record whether this node is the catalog's sole voter");
+            match blocking_io(move || set_sole_voter(&data_dir, is_sole)).await {
+                Ok(()) => recorded = Some(is_sole),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot record whether this node is the catalog's sole voter")
+                }
             }
         }
         if changed.changed().await.is_err() {

@@ -4,8 +4,8 @@
 //! No catalog is left to record that, so the data directory's identity record does. An interrupted recovery leaves a marker
 //! file, and no node starts with the data directory until the recovery has been repeated.
 
-use super::StartError;
 use super::replica::{Found, ReplicaStarter, SNAPSHOT_EVERY, Wanted};
+use super::{StartError, damage};
 use crate::boots::Boots;
 use crate::catalog::Catalog;
 use crate::catalog::command::{Command, FirstVoter, Held, Node, Recovery, Reply};
@@ -201,6 +201,9 @@ impl Survivor {
         let known = found.state.generations().into_iter().chain(present);
         let generation = next_generation(known.chain(generations.iter().copied()), node);
         set_recovering(&keeper.identity, true).await?;
+        let data_dir = keeper.data_dir.clone();
+        let recorded = blocking_io(move || damage::set_sole_voter(&data_dir, true)).await;
+        recorded.map_err(|error| StartError::NotRecovered(error.to_string()))?;
         if damaged.is_some() {
             found
                 .replace_log(&keeper.store, &keeper.data_dir, GroupId::Catalog)

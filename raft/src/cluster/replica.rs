@@ -180,6 +180,10 @@ impl ReplicaStarter {
             }
             tracing::warn!(aside = %aside.display(), "kept a copy of the damaged catalog");
         }
+        if id == GroupId::Catalog && found == Found::Log && !older {
+            let retired = damage::retire_copy(&self.data_dir, &self.copy_name());
+            retired.map_err(|source| GroupError::Files { group: id, source })?;
+        }
         if keep && found == Found::Nothing {
             // A snapshot without a log is left over from an interrupted wipe.
             self.remove_snapshots(id).await?;
@@ -247,14 +251,19 @@ impl ReplicaStarter {
         }
     }
 
+    fn copy_name(&self) -> String {
+        let known = self.identity.replica(GroupId::Catalog);
+        format!(
+            "damaged-catalog-{}-{}",
+            self.catalog_generation(),
+            known.map_or(0, |known| known.damages)
+        )
+    }
+
     /// Copies the files of the damaged catalog, once for each damage, and returns the copy's path.
     pub(super) async fn set_catalog_aside(&self) -> Result<PathBuf, GroupError> {
         let group = GroupId::Catalog;
-        let damages = self
-            .identity
-            .replica(group)
-            .map_or(0, |known| known.damages);
-        let name = format!("damaged-catalog-{}-{damages}", self.catalog_generation());
+        let name = self.copy_name();
         let data_dir = self.data_dir.clone();
         let copied = blocking_io(move || damage::set_aside(&data_dir, &name)).await;
         copied.map_err(|error| {

@@ -44,7 +44,7 @@ pub enum GroupError {
     },
     /// The catalog is damaged, and no other node votes in it.
     #[error(
-        "the catalog in this data directory is damaged, and this node is its only voter. Nothing was deleted, and the files were copied to {aside}. Keep the valid part with `pontoon node recover-catalog --config FILE --accept-loss`"
+        "the catalog in this data directory is damaged, and this node is its only voter. Nothing was deleted, and the files were copied to {aside}. Keep the valid part with `pontoon node recover-catalog --config FILE --accept-loss`. If the catalog was recovered from another node, write `no` to the file sole-voter in the data directory instead, and start this node"
     )]
     SoleVoterDamaged {
         /// The copy of the damaged files.
