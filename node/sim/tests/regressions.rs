@@ -25,6 +25,8 @@ fn h_38_power_loss_is_not_mistaken_for_an_older_copy() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
         let node = cluster.node("n1");
+        sim.advance(secs(2)).await;
+        node.admin(&["tenant", "create", "last"]).await;
         // Pings report the last batch to the other nodes.
         sim.advance(secs(5)).await;
         node.process().power_off();

@@ -33,6 +33,9 @@ fn c_eje_1_a_failing_worker_is_ejected_and_tried_with_one_call() {
         run(async |sim| {
             let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
             let (function, [broken, ..]) = fixture.pool::<3>(&["--slots", "2", kind]).await;
+            // Otherwise the node may never need this worker's credits.
+            let slow = function.headers(&[("x-delay-ms", "50")]);
+            join_all((0..6).map(|_| fixture.post(2, &slow))).await;
             broken.worker.set_condition(Condition::Failing);
             let failed = failures(&fixture, 2, &function, 100).await;
             assert!((5..=7).contains(&failed), "{failed}");
