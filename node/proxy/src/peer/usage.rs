@@ -115,6 +115,14 @@ impl State {
             count.now -= 1;
         }
     }
+
+    fn forget_idle(&mut self) {
+        self.own.retain(|of, count| {
+            count.now > 0
+                || (count.last.elapsed() < KEPT_FOR
+                    && !matches!(of, Counted::User(_) | Counted::WaitingForModel(_)))
+        });
+    }
 }
 
 /// A counter as reported by another node.
@@ -203,11 +211,7 @@ impl Usage {
     /// This node's counters, for a ping response.
     pub(super) fn own(&self) -> Vec<CallCount> {
         let mut state = self.lock();
-        state.own.retain(|of, count| {
-            count.now > 0
-                || (count.last.elapsed() < KEPT_FOR
-                    && !matches!(of, Counted::User(_) | Counted::WaitingForModel(_)))
-        });
+        state.forget_idle();
         let told = state.own.iter().map(|(of, count)| {
             let (of, id) = match of {
                 Counted::Tenant(id) => (Of::Tenant, id.to_bytes()),
@@ -279,9 +283,10 @@ impl Usage {
         }
     }
 
-    /// Forgets the reports of removed nodes, which no ping would replace.
+    /// Forgets the reports of removed nodes, which no ping would replace, and idle counters, which a single node never reports.
     pub(super) fn retain(&self, is_member: impl Fn(&NodeId) -> bool) {
         let mut state = self.lock();
+        state.forget_idle();
         state.others.retain(|node, _| is_member(node));
         state.waits_elsewhere.retain(|node, _| is_member(node));
     }
@@ -338,6 +343,19 @@ mod tests {
         let [older, own, newer, now] = [0, 3, 4, 7].map(at);
         assert_eq!(slots_ceded(&[older, newer], Some(own), now), 3);
         assert_eq!(slots_ceded(&[newer, now], None, now), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_without_peers_forgets_idle_counters() {
+        let usage = Usage::default();
+        let [busy, idle] = [1, 2].map(|id| Counted::Worker(WorkerId::from_random([id; 16])));
+        let _in_flight = usage.count([Some(busy), None, None]);
+        drop(usage.count([Some(idle), Some(Counted::User([3; 16])), None]));
+        usage.retain(|_| false);
+        assert_eq!(usage.lock().own.len(), 2);
+        tokio::time::advance(KEPT_FOR).await;
+        usage.retain(|_| false);
+        assert_eq!(Vec::from_iter(usage.lock().own.keys().copied()), [busy]);
     }
 
     #[tokio::test(start_paused = true)]
