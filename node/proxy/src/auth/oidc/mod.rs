@@ -27,6 +27,10 @@ use std::sync::Arc;
 /// The maximum number of verified tokens that are cached, at about 100 bytes each.
 const CACHED_MAX: usize = 10_000;
 
+/// The maximum number of providers, including those of removed trusts: twice the catalog's limit of trusts. A full table is cleared,
+/// and keys are fetched again.
+const PROVIDERS_MAX: usize = 20_000;
+
 /// Checks that this node can get an issuer's keys.
 ///
 /// # Errors
@@ -173,6 +177,9 @@ impl Tokens {
             .filter(|known| known.has_source(signer.keys))
         {
             return Arc::clone(known);
+        }
+        if providers.len() >= PROVIDERS_MAX {
+            providers.clear();
         }
         let new = Arc::new(Provider::new(signer.issuer, signer.keys, self.clear_text));
         providers.insert(id, Arc::clone(&new));

@@ -1,6 +1,6 @@
 //! Tests of token verification against an identity provider on loopback, with real keys.
 
-use super::{Claims, Rejected, Signer, Tokens, public_keys};
+use super::{Claims, PROVIDERS_MAX, Rejected, Signer, Tokens, public_keys};
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_raft::catalog::command::{Restrictions, SigningKeys};
@@ -398,4 +398,17 @@ async fn c_key_6_a_cached_token_is_valid_only_for_the_keys_that_verified_it() {
         let verified = world.tokens.verify(signer, &token).await;
         assert_eq!(verified, expected, "{audience}");
     }
+}
+
+#[test]
+fn providers_of_removed_trusts_are_limited() {
+    let tokens = Tokens::new(false);
+    for number in 0..=PROVIDERS_MAX {
+        tokens.provider(Signer {
+            issuer: &format!("https://{number}.example.com"),
+            audience: "pontoon",
+            keys: &SigningKeys::Discovery,
+        });
+    }
+    assert_eq!(tokens.providers.lock().len(), 1);
 }
