@@ -180,16 +180,18 @@ impl History {
         }
     }
 
-    /// The index at which a leader's entries contradict the applied ones, if they do. `ids` are in log order.
-    pub(super) fn contradiction(&self, ids: impl DoubleEndedIterator<Item = LogId>) -> Option<u64> {
+    /// The index at which a leader's entries contradict the applied ones, if they do.
+    pub(super) fn contradiction(&self, mut ids: impl Iterator<Item = LogId>) -> Option<u64> {
         let state = self.state.lock();
         let (last, _) = *state.recent.back()?;
-        let theirs = ids.rev().find(|id| id.index <= last.index)?;
-        // Leaders never get older along a log.
-        let differs = state
-            .get(theirs.index)
-            .map_or(theirs.leader_id > last.leader_id, |(own, _)| own != theirs);
-        differs.then_some(theirs.index)
+        let contradicts = |theirs: &LogId| match state.get(theirs.index) {
+            Some((own, _)) => own != *theirs,
+            // Leaders never get older along a log.
+            None if theirs.index < last.index => theirs.leader_id > last.leader_id,
+            None => theirs.leader_id < last.leader_id,
+        };
+        ids.find(contradicts)
+            .map(|theirs| theirs.index.min(last.index))
     }
 
     /// Records a leader's contradiction. This replica then ignores that leader, so that a majority of such replicas elects its own.
@@ -290,5 +292,6 @@ mod tests {
         assert_eq!(sent(&[(2, 1999), (3, 2000), (3, 2001)]), Some(2000));
         assert_eq!(sent(&[(1, 5)]), None, "too old to be known");
         assert_eq!(sent(&[(3, 5)]), Some(5));
+        assert_eq!(sent(&[(1, 3000)]), Some(2000));
     }
 }

@@ -333,7 +333,7 @@ fn authorizing_leader(followed: Vote, candidate: Vote) -> Option<Vote> {
 }
 
 /// Whether a leader has other entries than this replica has applied, which is then recorded. Only a deposed leader may.
-fn is_contradicted(core: &Core, leader: Vote, ids: impl DoubleEndedIterator<Item = LogId>) -> bool {
+fn is_contradicted(core: &Core, leader: Vote, ids: impl Iterator<Item = LogId>) -> bool {
     // The vote is read second, so that it is at least that of the leader which committed those entries.
     let index = core.history.contradiction(ids);
     // A deposed leader must learn that from the reply.
