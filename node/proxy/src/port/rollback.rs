@@ -5,8 +5,10 @@
 
 use super::directories::Directories;
 use super::hello::{AcceptedHello, Rejection, read_directory, unavailable};
+use crate::timeouts;
 use pontoon_proto::worker::refused::Reason;
 use pontoon_raft::directory::Directory;
+use pontoon_raft::directory::command::Command;
 
 /// Rejects the worker id of a sidecar that knows a binding or a generation which the cluster has lost.
 pub(super) async fn check(
@@ -16,6 +18,14 @@ pub(super) async fn check(
     if hello.grant.stateless || !is_ahead(directories, hello).await? {
         return Ok(());
     }
+    // Otherwise the sidecar would take over its old id, with restored sessions that it has ended.
+    let dead = Command::WorkerDead {
+        worker: hello.worker,
+    };
+    let proposed = directories
+        .propose(hello.region, dead, timeouts::SIDECAR_GROUP)
+        .await;
+    proposed.map_err(|_| unavailable("the worker's home group did not respond"))?;
     let text = "the cluster's data has gone back to an earlier state, and this worker's sessions have ended";
     Err((Reason::WorkerId, text.to_owned()))
 }

@@ -249,6 +249,7 @@ fn k_att_5_sidecar_starts_over_if_the_cluster_has_lost_its_bindings_or_its_gener
         run(async |sim| {
             let setup = Setup::start(&sim, &ONE_NODE, &["--slots", "1", "--wait", "2s"]).await;
             let node = &setup.cluster.node("n1");
+            let old = setup.sidecar.listed().await.expect("a worker")["id"].clone();
             let backup = Backup::of(node);
             if recovers {
                 node.stop().await;
@@ -275,6 +276,7 @@ fn k_att_5_sidecar_starts_over_if_the_cluster_has_lost_its_bindings_or_its_gener
                     .then_some(())
             };
             sim.within(secs(15), "a session opens", opens).await;
+            assert_ne!(setup.sidecar.listed().await.expect("a worker")["id"], old);
         });
     }
 }
