@@ -76,6 +76,15 @@ pub(super) async fn check(scenario: &Scenario<'_>) {
             check_replicas(scenario).await
         })
         .await;
+    // A node exits if the catalog knows later starts of it (H-38). The quorum may then be lost, which other tests cover.
+    let is_old_copy = |node: &Node| {
+        node.process()
+            .exit()
+            .is_some_and(|exit| exit.text.contains("data directory"))
+    };
+    if nodes.iter().any(is_old_copy) {
+        return world.count("restores after which a node exits");
+    }
     repair(scenario).await;
 }
 
@@ -168,6 +177,27 @@ async fn repair(scenario: &Scenario<'_>) {
         node.wipe();
         node.start();
         scenario.world.sim.advance(secs(20)).await;
+        let seed = scenario.cluster.leader("catalog").await;
+        let health = seed.command(&["cluster", "health"]).await;
+        if health.is_err_and(|error| {
+            error
+                .answer
+                .contains(&format!("group {} has no quorum", node.region))
+        }) {
+            scenario
+                .admin(
+                    &seed,
+                    &[
+                        "region",
+                        "recover",
+                        &node.region,
+                        "--seed",
+                        &seed.name,
+                        "--accept-loss",
+                    ],
+                )
+                .await;
+        }
     }
     scenario.expect_recovery().await;
 }
