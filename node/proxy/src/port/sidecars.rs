@@ -334,6 +334,9 @@ impl Sidecars {
                 }
                 Entry::Occupied(_) => return None,
                 Entry::Vacant(entry) => {
+                    // A node whose disk was restored repeats a boot epoch, of which a directory may know earlier streams.
+                    self.last
+                        .fetch_max(pontoon_net::clock::unix_ms(), Ordering::Relaxed);
                     let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
                     entry.insert(Stream {
                         number,
