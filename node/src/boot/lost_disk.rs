@@ -15,8 +15,8 @@ use tokio::time::sleep;
 /// How often the node tests its disk, and checks the other nodes.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// How long a node whose disk works again waits for other nodes to restart.
-const TURN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a node whose disk works again waits for lower-numbered nodes to restart. The cluster may have no quorum meanwhile.
+const TURN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The deadline of the handover, so how long streams may continue while the disk is unusable.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -116,12 +116,12 @@ impl Others {
             || (self.are_majority() && self.any(|state| state.ready && is_healthy(state)))
     }
 
-    /// Whether this node should restart now. A healthy majority that isn't ready has just restarted, and soon will be.
+    /// Whether this node should restart now.
     fn allow_restart(&self) -> bool {
         let goes_first = |(node, state): &(NodeId, Option<NodeState>)| {
             *node < self.me && !state.as_ref().is_some_and(is_healthy)
         };
-        self.keep_quorum() || !(self.are_majority() || self.nodes.iter().any(goes_first))
+        self.keep_quorum() || !self.nodes.iter().any(goes_first)
     }
 }
 
@@ -161,8 +161,8 @@ mod tests {
             (3, "fr", 9, false, false),
             (3, "ff", 9, false, false),
             (3, "sf", 9, false, true),
-            (3, "ss", 9, false, false),
-            (3, "qq", 0, false, false),
+            (3, "ss", 9, false, true),
+            (3, "qq", 0, false, true),
             (3, "qq", 9, true, true),
         ] {
             let others = others(voters, states, silence);
