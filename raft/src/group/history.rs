@@ -272,6 +272,11 @@ mod tests {
     }
 
     #[test]
+    fn checksum_is_the_same_in_every_build() {
+        assert_eq!(extend(7, log_id(2, 1, 3), b"head"), 0x1098_daad);
+    }
+
+    #[test]
     fn checkpoint_that_a_snapshot_skips_proves_nothing() {
         let history = History::default();
         apply(&history, 1..=3);
