@@ -377,6 +377,10 @@ impl Run {
         let key = key_of(group);
         let isolated = isolation.map(|isolation| (isolation, group.status().term));
         consensus.check_term(node_id(node), key, isolated);
+        if let Some(found) = group.divergence() {
+            let reason = format_args!("{} differs at n{}: {found:?}", group.id(), node + 1);
+            self.world.fail("committed", reason);
+        }
         if group.leads() {
             consensus.observe_leader(key, &group.status());
         }
