@@ -82,12 +82,12 @@ fn vote_twice_is_detected() {
     // In a debug build, openraft's assertion that no committed entry is replaced fails before a message shows that.
     let assertion = "assertion failed: Some(log_id.to_ref()) <= self.committed().to_ref()";
     let failures = [": committed: ", assertion].map(str::to_owned);
-    assert_fails_with("vote-twice", &failures, 2);
+    assert_fails_with("vote-twice", &failures, 42);
 }
 
 #[test]
 fn no_pre_vote_is_detected() {
-    assert_detected("no-pre-vote", &["pre-vote"], 42);
+    assert_detected("no-pre-vote", &["pre-vote"], 43);
 }
 
 #[test]
