@@ -26,9 +26,10 @@ pub async fn channel(
     let endpoint = Endpoint::from_shared(format!("http://{authority}"))
         .map_err(|error| format!("{authority} is not a valid address: {error}"))?;
     let connector = Connected(Some(TokioIo::new(stream)));
-    let channel = configure(endpoint.executor(Executor))
-        .connect_with_connector(connector)
-        .await;
+    let endpoint = endpoint
+        .executor(Executor)
+        .http2_reset_stream_duration(crate::http2::reset_memory());
+    let channel = configure(endpoint).connect_with_connector(connector).await;
     channel.map_err(|error| format!("the HTTP/2 handshake failed: {}", root_cause(&error)))
 }
 
