@@ -223,6 +223,8 @@ fn interrupted_recovery_must_be_repeated_before_the_node_starts() {
 fn write_and_kill(settings: &Settings, folder: &Path) {
     for tenants in [&["early"][..], &["late-1", "late-2", "late-3"]] {
         let node = settings.start("n1", folder);
+        // A catalog that ends before the node's registration is not worth a recovery.
+        node.joins(ADMIN_TOKEN);
         tenants.iter().for_each(|name| create_tenant(&node, name));
         node.kill();
     }
@@ -279,7 +281,7 @@ fn o_dmg_1_sole_node_keeps_its_damaged_catalog_and_recovers_the_valid_part() {
         recover_and_check();
 
         // The copy is still there, and the operating guide's commands put it back.
-        let put_back = "rm -r log log.* snapshots/group-0 && cp -a damaged-catalog-1-0/. .";
+        let put_back = "rm -rf log log.journal* log.durable snapshots/group-0 && cp -a damaged-catalog-1-0/. .";
         cli::run(Command::new("sh").args(["-c", put_back]).current_dir(&data));
         recover_and_check();
     }

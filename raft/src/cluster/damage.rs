@@ -97,7 +97,6 @@ pub(super) async fn follow_voters(catalog: Group<Catalog>, data_dir: PathBuf) {
     let mut recorded = None;
     loop {
         let status = catalog.status();
-
         let is_sole = status.votes && status.voters.len() == 1;
         if !status.voters.is_empty() && recorded != Some(is_sole) {
             let data_dir = data_dir.clone();
