@@ -61,3 +61,5 @@ pub const ADMIN_FORMAT: u16 = 9;
 
 /// Replicas keep a running checksum of their entries, and store it in snapshots.
 pub const CHECKSUM_FORMAT: u16 = 10;
+/// A directory knows each worker's `--protect`, and keeps the sessions that a node has interrupted from their users' other clients.
+pub const RESERVATION_FORMAT: u16 = 10;

@@ -128,6 +128,10 @@ impl Directories for Replicas {
         self.cluster.catalog().state().grace(version)
     }
 
+    fn protect(&self, version: VersionId) -> Duration {
+        self.cluster.catalog().state().protect(version)
+    }
+
     fn slots(&self, version: VersionId) -> Option<u32> {
         Some(
             self.cluster

@@ -3,6 +3,8 @@
 //!
 //! These are kept beside the records of sessions and workers, whose stored form is fixed.
 
+use super::terms::Terms;
+
 use super::claims::Claims;
 use super::command::{
     Account, AttachRefusal, Command, Credential, DrainReason, Effect, EnvelopeKey, Owner, Reply,
@@ -15,7 +17,7 @@ use super::session::Session;
 use super::users::Users;
 use super::worker::{Attaching, Worker};
 use super::{Directory, Step};
-use crate::machine::SLOTS_MAX;
+use crate::machine::{Clock, SLOTS_MAX};
 use imbl::OrdMap;
 use pontoon_proto::id::{KeyId, RequestId, WorkerId};
 use serde::{Deserialize, Serialize};
@@ -58,6 +60,12 @@ pub(super) struct Access {
     /// The delay of each spare worker in milliseconds, in a third section.
     #[serde(skip)]
     pub(super) spares: OrdMap<WorkerId, u64>,
+    /// From format 10 on, in a section, like all later parts.
+    #[serde(skip)]
+    pub(super) terms: OrdMap<WorkerId, Terms>,
+    /// The time until which a session under a per-user limit does not yield to its user's other clients.
+    #[serde(skip)]
+    pub(super) awaited: OrdMap<RequestId, Clock>,
 }
 
 impl Directory {

@@ -32,13 +32,15 @@ pub(super) fn check(state: &Directory) -> Result<(), String> {
         .keys()
         .chain(state.access.subjects.keys())
         .chain(state.access.credentials.keys())
-        .chain(state.access.envelope_keys.keys());
+        .chain(state.access.envelope_keys.keys())
+        .chain(state.access.awaited.keys());
     let mut keyed = state
         .access
         .keys
         .keys()
         .chain(state.access.hosts.keys())
-        .chain(state.access.spares.keys());
+        .chain(state.access.spares.keys())
+        .chain(state.access.terms.keys());
     ensure(
         owned.all(|id| state.sessions.contains_key(id))
             && keyed.all(|id| state.workers.contains_key(id))

@@ -5,6 +5,7 @@
 //! epoch, sequence number), the rest inherently.
 
 pub use super::end_reason::{EndReason, EndTexts};
+pub use super::terms::Terms;
 use crate::machine::Clock;
 use pontoon_proto::id::{
     FunctionId, KeyId, NodeBoot, NodeId, RequestId, TenantId, VersionId, WorkerId,
@@ -250,6 +251,21 @@ pub enum Command {
         admit: Box<Command>,
         /// How long a stateless call waits for other workers first, in milliseconds.
         after_ms: u64,
+    },
+    /// An `AdmitFrom` or `AdmitSpare` that also sets the worker's terms; from
+    /// [`RESERVATION_FORMAT`](pontoon_proto::format::RESERVATION_FORMAT) on, like all later commands.
+    AdmitWithTerms {
+        /// The command that attaches the worker.
+        admit: Box<Command>,
+        /// The worker.
+        worker: WorkerId,
+        /// Its terms.
+        terms: Terms,
+    },
+    /// A node has disconnected a client, so the session does not yield to its user's other clients for its window (C-QUE-2).
+    Interrupt {
+        /// The session.
+        id: RequestId,
     },
 }
 

@@ -22,6 +22,8 @@ pub(super) enum Due {
     Lost(WorkerId),
     /// A worker that is draining permanently has preemptible sessions, which can be ended.
     Leaving(WorkerId),
+    /// A session's client is no longer awaited, so the session yields to its user again.
+    Awaited(RequestId),
 }
 
 /// A node's ended boot epochs.

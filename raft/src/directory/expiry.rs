@@ -29,6 +29,7 @@ impl Step<'_> {
                 Due::Tomb(id) => self.state.drop_tomb(id),
                 Due::Lost(id) => self.state.drop_lost(id),
                 Due::Leaving(id) => self.end_takeable(id),
+                Due::Awaited(id) => self.state.set_awaited(id, None),
             }
         }
         Reply::Done
@@ -135,12 +136,7 @@ impl Step<'_> {
                 }
                 Stake::Waiting(id) => self.finish(id, EndReason::NodeLost),
                 Stake::Inside(id) => {
-                    let settled = self
-                        .state
-                        .sessions
-                        .get(&id)
-                        .and_then(|one| one.settled(&self.state.lives, self.state.format));
-                    if let Some(session) = settled {
+                    if let Some(session) = self.settled_session(id) {
                         self.state.put_session(session);
                     }
                 }

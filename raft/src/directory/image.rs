@@ -68,6 +68,12 @@ const CLAIMS: u16 = 2;
 /// The tag of the spare workers.
 const SPARES: u16 = 3;
 
+/// The tag of the workers' [`super::terms::Terms`].
+const TERMS: u16 = 4;
+
+/// The tag of the sessions whose clients are awaited.
+const AWAITED: u16 = 5;
+
 #[derive(Serialize, Deserialize)]
 struct Section(u16, #[serde(with = "serde_bytes")] Vec<u8>);
 
@@ -81,6 +87,8 @@ fn write_sections(access: &Access) -> io::Result<Vec<Section>> {
         (!access.rankings.is_empty()).then(|| section(RANKINGS, &access.rankings)),
         (!access.claims.is_empty()).then(|| section(CLAIMS, &access.claims)),
         (!access.spares.is_empty()).then(|| section(SPARES, &access.spares)),
+        (!access.terms.is_empty()).then(|| section(TERMS, &access.terms)),
+        (!access.awaited.is_empty()).then(|| section(AWAITED, &access.awaited)),
     ];
     sections.into_iter().flatten().collect()
 }
@@ -96,6 +104,8 @@ fn read_sections(sections: Vec<Section>, access: &mut Access) -> io::Result<()> 
             RANKINGS => access.rankings = codec::read_state(&bytes[..])?,
             SPARES => access.spares = codec::read_state(&bytes[..])?,
             CLAIMS => access.claims = codec::read_state(&bytes[..])?,
+            TERMS => access.terms = codec::read_state(&bytes[..])?,
+            AWAITED => access.awaited = codec::read_state(&bytes[..])?,
             _ => {
                 return Err(io::Error::other(format!(
                     "the directory has the unknown section {tag}"

@@ -428,7 +428,12 @@ impl Indexes {
         match what {
             Due::Session(id) => replace(&mut self.ends, id, old, new),
             Due::Tomb(id) => replace(&mut self.tombs, id, old, new),
-            Due::Queue(_) | Due::Node(_) | Due::Worker(_) | Due::Lost(_) | Due::Leaving(_) => {
+            Due::Queue(_)
+            | Due::Node(_)
+            | Due::Worker(_)
+            | Due::Lost(_)
+            | Due::Leaving(_)
+            | Due::Awaited(_) => {
                 replace(&mut self.due, what, old, new);
             }
         }

@@ -29,6 +29,7 @@ mod read;
 mod records;
 pub mod released;
 pub mod session;
+pub mod terms;
 mod users;
 pub mod worker;
 
@@ -166,6 +167,12 @@ impl Step<'_> {
                 } => self.admit_from(*admit, host, exclusive, Some(after_ms)),
                 _ => Reply::Stale,
             },
+            Command::AdmitWithTerms {
+                admit,
+                worker,
+                terms,
+            } => self.admit_with_terms(*admit, worker, terms),
+            Command::Interrupt { id } => self.interrupt(id),
             Command::SetWorkerKey { worker, key, valid } => self.set_worker_key(worker, key, valid),
             Command::EvictWorker { worker } => self.evict(worker),
             Command::ResizeWorker { worker, slots } => self.resize(worker, slots),
@@ -335,6 +342,7 @@ impl Directory {
         self.access.envelope_keys.remove(&id);
         self.access.names.remove(id);
         self.access.users.remove(id);
+        self.set_awaited(id, None);
         self.indexes.session_changed(before.as_deref(), None);
         before
     }
@@ -352,7 +360,16 @@ impl Directory {
         self.access.contacts.remove(&id);
         self.access.hosts.remove(&id);
         self.access.spares.remove(&id);
+        self.access.terms.remove(&id);
         self.indexes.worker_changed(before.as_deref(), None);
+    }
+
+    fn set_awaited(&mut self, id: RequestId, until: Option<Clock>) {
+        let before = match until {
+            Some(until) => self.access.awaited.insert(id, until),
+            None => self.access.awaited.remove(&id),
+        };
+        self.indexes.moved(Due::Awaited(id), before, until);
     }
 
     fn put_ended_boots(&mut self, node: NodeId, life: EndedBoots) {

@@ -288,7 +288,12 @@ impl Step<'_> {
             index,
         };
         let now = self.now();
-        self.state.put_session(session.bound(binding, at, seq, now));
+        if session.absorbed && session.window_asked {
+            self.await_client(session.id, now.after(session.window()));
+        }
+        let protect = self.state.protection(worker);
+        self.state
+            .put_session(session.bound(binding, at, seq, now, protect));
         binding
     }
 

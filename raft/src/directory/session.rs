@@ -28,7 +28,7 @@ use super::precedence::{PREEMPT_AFTER, Precedence};
 use super::{Directory, EndedBoots, Found, Step};
 use crate::machine::Clock;
 use crate::maps::SortedMap;
-use pontoon_proto::format::{LEFT_FORMAT, SCHEDULER_FORMAT};
+use pontoon_proto::format::{LEFT_FORMAT, RESERVATION_FORMAT, SCHEDULER_FORMAT};
 use pontoon_proto::id::{FunctionId, NodeBoot, NodeId, RequestId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -239,7 +239,7 @@ impl Session {
         }
     }
 
-    fn window(&self) -> Duration {
+    pub(super) fn window(&self) -> Duration {
         Duration::from_millis(self.window_ms)
     }
 
@@ -286,7 +286,11 @@ impl Session {
 
     /// The hold that began when the last boot epoch in which it was entered ended. `None` if an entry is still valid, or the
     /// session is not bound.
-    pub(super) fn lost_hold(&self, lives: &SortedMap<NodeId, EndedBoots>) -> Option<Hold> {
+    pub(super) fn lost_hold(
+        &self,
+        lives: &SortedMap<NodeId, EndedBoots>,
+        protect: Duration,
+    ) -> Option<Hold> {
         if !self.is_entered() {
             return None;
         }
@@ -299,23 +303,24 @@ impl Session {
         }
         let hold = self.held(since, HoldCause::NodeLost);
         Some(Hold {
-            until: hold.until.max(self.past().safe),
+            until: hold.until.max(self.past().safe).max(since.after(protect)),
             ..hold
         })
     }
 
     /// A copy of the session without the entries of ended boot epochs; `None` if it has no such entry.
-    pub(super) fn settled(
+    fn settled(
         &self,
         lives: &SortedMap<NodeId, EndedBoots>,
         format: u16,
+        protect: Duration,
     ) -> Option<Session> {
         let over = |at: NodeBoot| lives.get(&at.node).is_some_and(|life| life.ended(at));
         if !self.entries.iter().any(|entry| over(entry.at())) {
             return None;
         }
         let mut next = self.clone();
-        let hold = self.lost_hold(lives);
+        let hold = self.lost_hold(lives, protect);
         if let (Some(binding), true) = (self.binding(), self.is_entered()) {
             next.state = match hold {
                 Some(hold) if format < LEFT_FORMAT => State::Held(binding, hold),
@@ -342,7 +347,7 @@ impl Session {
     }
 
     /// The end of the window that began with the loss of a node at which it was entered.
-    fn lost_until(&self, lives: &SortedMap<NodeId, EndedBoots>) -> Clock {
+    pub(super) fn lost_until(&self, lives: &SortedMap<NodeId, EndedBoots>) -> Clock {
         let inside = self.entries.iter().filter(|entry| entry.inside);
         let lost = inside.filter_map(|entry| {
             let life = lives
@@ -392,10 +397,19 @@ impl Session {
     }
 
     /// The session once it is bound to a slot, from the queue or directly by its `Open`.
-    pub(super) fn bound(mut self, binding: Binding, at: NodeBoot, seq: u64, now: Clock) -> Session {
+    pub(super) fn bound(
+        mut self,
+        binding: Binding,
+        at: NodeBoot,
+        seq: u64,
+        now: Clock,
+        protect: Duration,
+    ) -> Session {
         self.note(at, seq, !self.absorbed);
         self.state = if self.absorbed {
-            State::Held(binding, self.held(now, HoldCause::Unclean))
+            let hold = self.held(now, HoldCause::Unclean);
+            let until = hold.until.max(now.after(protect));
+            State::Held(binding, Hold { until, ..hold })
         } else {
             State::Bound(binding)
         };
@@ -544,6 +558,12 @@ impl Step<'_> {
                 past.entered(binding)
             } else {
                 let protect = Duration::from_millis(leaving.protect_ms);
+                if self.state.format >= RESERVATION_FORMAT {
+                    past.safe = past.safe.max(now.after(protect));
+                }
+                if session.window_asked {
+                    self.await_client(id, now.after(session.window()));
+                }
                 State::Left(binding, session.left(now, past, protect))
             };
         }
@@ -615,13 +635,22 @@ impl Step<'_> {
         }
         self.retire_before(at);
         // This boot epoch may have ended the one in which the open was queued.
-        match self.state.find(id) {
-            Found::Live(session) => Ok(session
-                .settled(&self.state.lives, self.state.format)
-                .unwrap_or_else(|| Session::clone(session))),
-            Found::Ended(reason) => Err(Reply::Ended(reason)),
-            Found::Unknown => Err(Reply::NotFound),
-        }
+        let session = match self.state.find(id) {
+            Found::Live(session) => Session::clone(session),
+            Found::Ended(reason) => return Err(Reply::Ended(reason)),
+            Found::Unknown => return Err(Reply::NotFound),
+        };
+        Ok(self.settled_session(id).unwrap_or(session))
+    }
+
+    /// A copy of a session without the entries of ended boot epochs, whose clients are awaited from now on; `None` if it has no such
+    /// entry.
+    pub(super) fn settled_session(&mut self, id: RequestId) -> Option<Session> {
+        let state = &*self.state;
+        let session = state.sessions.get(&id)?;
+        let settled = session.settled(&state.lives, state.format, state.protection_of(session))?;
+        self.await_client(id, session.lost_until(&state.lives));
+        Some(settled)
     }
 }
 
@@ -636,7 +665,9 @@ impl Directory {
                 until: left.until,
                 clean: left.takeable,
             }),
-            State::Bound(_) | State::Again(..) => session.lost_hold(&self.lives),
+            State::Bound(_) | State::Again(..) => {
+                session.lost_hold(&self.lives, self.protection_of(session))
+            }
             State::Queued(_) | State::Next(..) => None,
         }
     }

@@ -3,12 +3,13 @@
 //! A user is an [`Owner`] of one tenant on one version. Only opens from format 8 on name theirs. The records here exist while an open
 //! waits, or until a session that was opened under a limit ends.
 
-use super::command::{EndReason, Owner, UserId};
+use super::command::{EndReason, Owner, Reply, UserId};
 use super::queue::{QUEUE_MAX, QUEUE_TENANT_MAX};
 use super::session::Session;
 use super::{Directory, Step};
+use crate::machine::Clock;
 use imbl::{OrdMap, OrdSet};
-use pontoon_proto::format::SCHEDULER_FORMAT;
+use pontoon_proto::format::{RESERVATION_FORMAT, SCHEDULER_FORMAT};
 use pontoon_proto::id::{RequestId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
@@ -195,13 +196,25 @@ impl Directory {
             .count() as u32
     }
 
-    /// Whether a session would be ended for a new one of its user, at the per-user limit. A client that has requested a window intends
-    /// to resume.
+    /// Whether a session would be ended for a new one of its user, at the per-user limit. It is not while its client
+    /// is expected back: within a window that the client has requested, or that a node's drain or loss has started.
     pub fn yields_to_its_user(&self, session: &Session) -> bool {
-        session.is_takeable()
-            || (self.format >= SCHEDULER_FORMAT
-                && !session.window_asked
-                && self.hold(session).is_some())
+        if session.is_takeable() {
+            return true;
+        }
+        let Some(hold) = self
+            .hold(session)
+            .filter(|_| self.format >= SCHEDULER_FORMAT)
+        else {
+            return false;
+        };
+        if self.format < RESERVATION_FORMAT {
+            return !session.window_asked;
+        }
+        let is_requested = session.window_asked && self.clock < hold.since.after(session.window());
+        let is_interrupted = self.access.awaited.contains_key(&session.id)
+            || self.clock < session.lost_until(&self.lives);
+        !is_requested && !is_interrupted
     }
 
     fn limited(&self, user: UserId) -> impl Iterator<Item = &Session> {
@@ -212,6 +225,24 @@ impl Directory {
 }
 
 impl Step<'_> {
+    pub(super) fn interrupt(&mut self, id: RequestId) -> Reply {
+        if let Some(session) = self.state.session(id) {
+            self.await_client(id, self.now().after(session.window()));
+        }
+        Reply::Done
+    }
+
+    /// Keeps a session from yielding to its user before `until`. The deadline also causes an entry then, which the user's waiting
+    /// opens see.
+    pub(super) fn await_client(&mut self, id: RequestId, until: Clock) {
+        let access = &self.state.access;
+        let before = access.awaited.get(&id).copied().unwrap_or(self.now());
+        if self.state.format >= RESERVATION_FORMAT && access.users.is_limited(id) && before < until
+        {
+            self.state.set_awaited(id, Some(until));
+        }
+    }
+
     /// Whether a user may have one more session. Its sessions without a client count, because a resume never waits, so they
     /// are ended to make room, the preemptible ones first.
     pub(super) fn fits_limit(&mut self, user: UserId, limit: u32) -> bool {

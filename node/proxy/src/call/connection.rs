@@ -244,13 +244,15 @@ impl<M: SessionHandle> Connection<M> {
     /// Leaves all sessions of a closed connection, each once its last call has ended. Each call reports for itself whether it
     /// was interrupted, because a client may close after a complete response while the call is still open here.
     pub(crate) fn close(&self, reason: CloseReason) {
-        let closes = [CloseReason::Clean, CloseReason::Idle, CloseReason::Broken];
         let memberships = std::mem::take(&mut self.state().memberships);
         for membership in memberships.into_values() {
-            // `Broken` counts as clean, because a client that closes with unread frames resets the connection. A client that
-            // became unresponsive, or was disconnected by a drain, is expected to reconnect.
-            if closes.contains(&reason) {
-                membership.joined.mark_clean();
+            match reason {
+                // `Broken` counts as clean, because a client that closes with unread frames resets the connection.
+                CloseReason::Clean | CloseReason::Idle | CloseReason::Broken => {
+                    membership.joined.mark_clean()
+                }
+                CloseReason::Drained => membership.joined.mark_drained(),
+                _ => {}
             }
         }
     }

@@ -13,7 +13,7 @@ use crate::call::exchange::responder::{Http1, Responder};
 use crate::call::rewrite::headers;
 use crate::call::{self, Connection, Context};
 use crate::io::pipe::{self, Reader};
-use crate::session::SessionService;
+use crate::session::{SessionHandle, SessionService};
 use crate::telemetry::close::CloseReason;
 use bytes::Bytes;
 use http::header::{CONNECTION, HeaderValue, UPGRADE};
@@ -74,6 +74,7 @@ pub(super) async fn serve<J: SessionService>(
     let serving = Box::pin(serving.with_upgrades());
     let (result, going) = match run(serving, &connection, &signals, &draining, limits).await {
         Ran::Over(result, going) => (result, going),
+        Ran::Cut(CloseReason::Drained) => return close(&connection, CloseReason::Drained),
         Ran::Cut(reason) => return reason,
     };
     let http2 = http2.lock().take();
@@ -86,7 +87,7 @@ pub(super) async fn serve<J: SessionService>(
     // An upgraded connection still counts as a call in flight.
     tokio::select! {
         () = connection.wait_idle() => {}
-        () = draining.reached(Stage::Stopped) => return CloseReason::Drained,
+        () = draining.reached(Stage::Stopped) => return close(&connection, CloseReason::Drained),
     }
     let whole = result.is_ok() && connection.given_up() == 0;
     let reason = match going {
@@ -95,6 +96,10 @@ pub(super) async fn serve<J: SessionService>(
         None if whole => CloseReason::Clean,
         None => CloseReason::Broken,
     };
+    close(&connection, reason)
+}
+
+fn close<M: SessionHandle>(connection: &Connection<M>, reason: CloseReason) -> CloseReason {
     connection.close(reason);
     reason
 }
@@ -144,7 +149,11 @@ async fn run<J: SessionService>(
         // its last. Otherwise it has left.
         let ended = signals.ended.load(Ordering::Relaxed);
         if ended && calls > 0 && !signals.last.load(Ordering::Relaxed) {
-            return Ran::Cut(CloseReason::Broken);
+            return Ran::Cut(
+                going
+                    .filter(|reason| *reason == CloseReason::Drained)
+                    .unwrap_or(CloseReason::Broken),
+            );
         }
         let served = signals.served.load(Ordering::Relaxed);
         let patience = if served {

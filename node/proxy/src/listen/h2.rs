@@ -202,6 +202,8 @@ async fn run<J: SessionService>(
                         Some(Some(Err(error))) => return match error.reason() {
                             // One of h2's own limits: header fragments, resets, or small frames.
                             Some(Reason::ENHANCE_YOUR_CALM) if error.is_library() => CloseReason::Flood,
+                            // A client that closes on GOAWAY with a frame unread resets the connection.
+                            _ if going == Some(CloseReason::Drained) => CloseReason::Drained,
                             _ => CloseReason::Broken,
                         },
                         Some(None) => return match going {

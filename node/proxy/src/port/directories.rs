@@ -64,6 +64,9 @@ pub trait Directories: Send + Sync + 'static {
     /// How long an unreachable worker of a version keeps its sessions and streams, by the local replica.
     fn grace(&self, version: VersionId) -> Duration;
 
+    /// A version's `--protect`, by the local replica.
+    fn protect(&self, version: VersionId) -> Duration;
+
     /// A version's current slots per worker, by the local replica.
     fn slots(&self, version: VersionId) -> Option<u32>;
 

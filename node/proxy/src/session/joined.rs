@@ -288,6 +288,11 @@ impl SessionHandle for JoinedSession {
         self.cut.store(true, Ordering::Relaxed);
     }
 
+    fn mark_drained(&self) {
+        self.mark_cut();
+        self.local.interrupt();
+    }
+
     fn ended(&self) -> bool {
         self.local.is_ended()
     }
@@ -317,10 +322,10 @@ impl Drop for JoinedSession {
                 broken,
             });
         }
-        if let Some((seq, broke)) = inner.locals.leave(local, visitor, broken)
+        if let Some((seq, departure)) = inner.locals.leave(local, visitor, broken)
             && !local.is_ended()
         {
-            self.sessions.leave(local, seq, broke);
+            self.sessions.leave(local, seq, departure);
         }
     }
 }

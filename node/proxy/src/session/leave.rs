@@ -8,7 +8,7 @@ use super::Sessions;
 use super::local::LocalSession;
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::tasks::{self, Kind};
-use pontoon_proto::format::LEFT_FORMAT;
+use pontoon_proto::format::{LEFT_FORMAT, RESERVATION_FORMAT};
 use pontoon_proto::id::{RegionId, RequestId, VersionId};
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::Command;
@@ -25,6 +25,17 @@ const BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// The maximum number of leaves that are batched with one open.
 const BATCH_MAX: usize = 64;
+
+/// How this node's last connection has left a session.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Departure {
+    /// The time since one of its connections broke.
+    pub(super) broken: Option<Duration>,
+    /// This node, and not the client, has caused that.
+    pub(super) is_interrupted: bool,
+    /// A client has resumed the session here.
+    pub(super) returned: bool,
+}
 
 /// A leave that waits for an open.
 struct Waiting {
@@ -123,22 +134,17 @@ impl Sessions {
         }
     }
 
-    /// Reports that this node's last connection has left a session. `broken` is the time since one of its connections broke.
-    pub(super) fn leave(&self, local: &LocalSession, seq: u64, broken: Option<Duration>) {
+    /// Reports that this node's last connection has left a session.
+    pub(super) fn leave(&self, local: &LocalSession, seq: u64, departure: Departure) {
         let target = local.target;
         let Some(group) = self.0.cluster.region(target.region) else {
             return;
         };
-        let leaving = Leaving {
-            broken_ms: broken.map(|ago| ago.as_millis() as u64),
-            returned: local.has_returned(),
-            protect_ms: 0,
-        };
-        if self.visited(local, seq, leaving) {
+        if self.visited(local, seq, departure) {
             return;
         }
-        let command = self.leave_command(target.id, local.version, seq, leaving);
-        if broken.is_some() || matches!(command, Command::Leave { .. }) {
+        let command = self.leave_command(target.id, local.version, seq, departure);
+        if departure.broken.is_some() || matches!(command, Command::Leave { .. }) {
             return self.tell(group, target.id, command);
         }
         let waiting = Waiting {
@@ -162,24 +168,29 @@ impl Sessions {
         id: RequestId,
         version: VersionId,
         seq: u64,
-        leaving: Leaving,
+        departure: Departure,
     ) -> Command {
         let at = self.0.cluster.at();
         let catalog = self.0.cluster.catalog().state();
         if catalog.format() < LEFT_FORMAT {
-            let clean = leaving.broken_ms.is_none();
+            let clean = departure.broken.is_none();
             return Command::Leave { id, at, seq, clean };
         }
         let leaving = Leaving {
             protect_ms: catalog.protect(version).as_millis() as u64,
-            ..leaving
+            broken_ms: departure.broken.map(|ago| ago.as_millis() as u64),
+            returned: departure.returned,
         };
-        Command::Depart {
+        let depart = Command::Depart {
             id,
             at,
             seq,
             leaving,
+        };
+        if departure.is_interrupted && catalog.format() >= RESERVATION_FORMAT {
+            return Command::All(vec![Command::Interrupt { id }, depart]);
         }
+        depart
     }
 
     fn tell(&self, group: Group<Directory>, id: RequestId, leave: Command) {

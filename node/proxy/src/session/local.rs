@@ -3,6 +3,7 @@
 //! Only transitions are proposed: 0 -> 1 is `Enter`, and 1 -> 0 is a leave. Sequence numbers increase for the lifetime of the
 //! process, so a late duplicate of an older transition has no effect.
 
+use super::leave::Departure;
 use crate::telemetry::history::Visitor;
 use crate::tunnel::Target;
 use parking_lot::Mutex;
@@ -36,6 +37,8 @@ struct Connections {
     present: Vec<Visitor>,
     /// When a connection last broke.
     broke: Option<Instant>,
+    /// This node's drain has ended a connection.
+    is_interrupted: bool,
 }
 
 impl LocalSession {
@@ -73,6 +76,11 @@ impl LocalSession {
     /// Records that a client has resumed the session.
     pub(super) fn returns(&self) {
         self.returned.store(true, Ordering::Relaxed);
+    }
+
+    /// Records that this node's drain ends a connection.
+    pub(super) fn interrupt(&self) {
+        self.connections.lock().is_interrupted = true;
     }
 
     pub(super) fn has_returned(&self) -> bool {
@@ -130,13 +138,13 @@ impl LocalSessions {
         (local.clone(), first.then_some(local.seq))
     }
 
-    /// Removes a connection. For the last one, returns the sequence number of the leave, and the time since a connection broke.
+    /// Removes a connection. For the last one, returns the sequence number of the leave, and how the session was left.
     pub(super) fn leave(
         &self,
         local: &LocalSession,
         visitor: Visitor,
         broken: bool,
-    ) -> Option<(u64, Option<Duration>)> {
+    ) -> Option<(u64, Departure)> {
         let mut map = self.map.lock();
         let mut connections = local.connections.lock();
         if broken {
@@ -148,8 +156,12 @@ impl LocalSessions {
             return None;
         }
         map.remove(&local.target.id);
-        let ago = connections.broke.map(|at| at.elapsed());
-        Some((self.next_sequence(), ago))
+        let departure = Departure {
+            broken: connections.broke.map(|at| at.elapsed()),
+            is_interrupted: connections.is_interrupted,
+            returned: local.has_returned(),
+        };
+        Some((self.next_sequence(), departure))
     }
 
     /// A new sequence number for an `Enter`, which may be a repeat; `None` if the session has no connection here.

@@ -21,6 +21,7 @@ pub(super) use lines::Lines;
 use super::SessionService as _;
 use super::Sessions;
 use super::joined::JoinedSession;
+use super::leave::Departure;
 use super::retry::RETRY_PAUSE;
 use super::service::SpeculativeStream;
 use super::watch::Waiter;
@@ -42,7 +43,7 @@ use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{
     self, Command, EndReason, EnvelopeKey, OpenOptions, RankedOpen, Ranking, Reply,
 };
-use pontoon_raft::directory::session::Leaving;
+
 use pontoon_raft::group::{Group, ProposeError};
 use pontoon_raft::machine::Machine as _;
 use std::collections::BTreeMap;
@@ -364,6 +365,7 @@ impl Sessions {
             sessions: self,
             group: group.clone(),
             id,
+            version: version.id,
             shared: false,
             named: request.name.is_some(),
             waiter: Some(self.0.waiters.expect(id)),
@@ -519,9 +521,7 @@ impl Sessions {
             binding,
         };
         guard.shared = request.shared.is_some();
-        guard
-            .connect(request, target, at, version.id, envelope_key)
-            .await
+        guard.connect(request, target, at, envelope_key).await
     }
 
     /// Counts and logs a call that waits for a slot.
@@ -563,6 +563,7 @@ struct OpenGuard<'a> {
     sessions: &'a Sessions,
     group: Group<Directory>,
     id: RequestId,
+    version: VersionId,
     /// Others may be in the session by now.
     shared: bool,
     /// The session has a name. The directory cancels such an open only until it is bound.
@@ -622,12 +623,9 @@ impl OpenGuard<'_> {
         let seq = sessions.locals.next_sequence();
         let leave = match sessions.locals.get(id) {
             Some(_) => Command::Tick,
-            None => Command::Depart {
-                id,
-                at: sessions.cluster.at(),
-                seq,
-                leaving: Leaving::default(),
-            },
+            None => self
+                .sessions
+                .leave_command(id, self.version, seq, Departure::default()),
         };
         if self.named {
             Command::All(vec![Command::CancelOpen { id }, leave])
@@ -659,9 +657,9 @@ impl OpenGuard<'_> {
         request: &CallRequest,
         target: Target,
         at: NodeBoot,
-        version: VersionId,
         envelope_key: Option<EnvelopeKey>,
     ) -> Result<Attempt, Fault> {
+        let version = self.version;
         let port = self.sessions.port();
         let timeout = port.dial_timeout(target.worker(), timeouts::FIRST_TUNNEL);
         let first = TunnelRequest::new(request.kind, timeout.min(request.left()));

@@ -7,6 +7,7 @@
 
 use super::Sessions;
 use super::enter::CONCURRENCY;
+use super::leave::Departure;
 use super::local::LocalSession;
 use crate::timeouts;
 use crate::tunnel::{Target, Tunnel};
@@ -16,7 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::id::{RegionId, RequestId, VersionId};
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::Command;
-use pontoon_raft::directory::session::Leaving;
+
 use pontoon_raft::group::Group;
 use pontoon_raft::machine::Machine as _;
 use std::collections::BTreeMap;
@@ -40,7 +41,7 @@ struct Visit {
     window_ms: Option<u64>,
     /// The sequence numbers of its `Enter` and its leave.
     seqs: (u64, u64),
-    leaving: Leaving,
+    departure: Departure,
 }
 
 /// The last unreported visit of each session: about 150 bytes per session that was resumed during an outage.
@@ -103,7 +104,7 @@ impl Sessions {
 
     /// Records the leave of a session's last connection here, if the directory has no quorum and never recorded the `Enter`.
     /// Returns false if the leave should be proposed as usual.
-    pub(super) fn visited(&self, local: &LocalSession, seq: u64, leaving: Leaving) -> bool {
+    pub(super) fn visited(&self, local: &LocalSession, seq: u64, departure: Departure) -> bool {
         let id = local.target.id;
         let group = self.0.cluster.region(local.target.region);
         let silent = group.is_some_and(|group| !group.connected());
@@ -115,9 +116,9 @@ impl Sessions {
             window_ms: local.window_ms(),
             seqs: (local.seq, seq),
             // The reconnect window starts when the group's clock runs again.
-            leaving: Leaving {
-                broken_ms: leaving.broken_ms.map(|_| 0),
-                ..leaving
+            departure: Departure {
+                broken: departure.broken.map(|_| Duration::ZERO),
+                ..departure
             },
         };
         self.0.visits.lock().insert(id, visit);
@@ -145,7 +146,7 @@ impl Sessions {
                     seq: visit.seqs.0,
                     window_ms: visit.window_ms,
                 };
-                let leave = self.leave_command(id, visit.version, visit.seqs.1, visit.leaving);
+                let leave = self.leave_command(id, visit.version, visit.seqs.1, visit.departure);
                 let mut told = group.propose(enter, timeouts::GROUP).await;
                 if told.is_ok() {
                     told = group.propose(leave, timeouts::GROUP).await;

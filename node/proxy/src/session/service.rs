@@ -154,6 +154,9 @@ pub trait SessionHandle: Send + Sync + 'static {
     /// A call was aborted, so its client may return: the connection counts as broken however it closes.
     fn mark_cut(&self);
 
+    /// This node's drain ends the connection. It counts as broken, and its client is expected at another node.
+    fn mark_drained(&self);
+
     /// Whether the session has ended.
     fn ended(&self) -> bool;
 }

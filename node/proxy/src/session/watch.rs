@@ -8,6 +8,7 @@
 use super::Sessions;
 use super::ages::Ages;
 use super::enter::CONCURRENCY;
+use super::leave::Departure;
 use crate::telemetry::history::End;
 use crate::telemetry::usage;
 use crate::timeouts;
@@ -20,7 +21,7 @@ use pontoon_raft::catalog::Catalog;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::Account;
 use pontoon_raft::directory::command::{Binding, Effect, EndReason};
-use pontoon_raft::directory::session::Leaving;
+
 use pontoon_raft::group::Group;
 use pontoon_raft::wakes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -352,11 +353,12 @@ impl Sessions {
                 let Some(session) = state.session(id) else {
                     return Ok(());
                 };
-                let leaving = Leaving {
-                    broken_ms: Some(0),
-                    ..Leaving::default()
+                let departure = Departure {
+                    broken: Some(Duration::ZERO),
+                    is_interrupted: true,
+                    returned: false,
                 };
-                let leave = sessions.leave_command(id, session.version, seq, leaving);
+                let leave = sessions.leave_command(id, session.version, seq, departure);
                 group.propose(leave, timeouts::GROUP).await.map(drop)
             }
         });

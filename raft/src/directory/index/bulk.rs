@@ -64,6 +64,9 @@ impl Indexes {
         for (&node, &life) in image.lives.iter() {
             indexes.ended_boots_changed(node, life);
         }
+        for (&id, &until) in &image.access.awaited {
+            indexes.moved(Due::Awaited(id), None, Some(until));
+        }
         for (&id, &until) in &image.lost {
             indexes.moved(Due::Lost(id), None, Some(until));
         }

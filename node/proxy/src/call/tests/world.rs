@@ -334,6 +334,10 @@ impl SessionHandle for FakeHandle {
         self.clean.store(true, Ordering::Relaxed);
     }
 
+    fn mark_drained(&self) {
+        self.mark_cut();
+    }
+
     fn mark_cut(&self) {
         self.cut.store(true, Ordering::Relaxed);
     }

@@ -7,12 +7,12 @@ use crate::timeouts;
 use futures::future::BoxFuture;
 use pontoon_net::clock;
 use pontoon_proto::connect::GRACE_DEFAULT;
-use pontoon_proto::format::{ISOLATION_FORMAT, SCHEDULER_FORMAT};
+use pontoon_proto::format::{ISOLATION_FORMAT, RESERVATION_FORMAT, SCHEDULER_FORMAT};
 use pontoon_proto::worker::Succession;
 use pontoon_proto::worker::refused::Reason;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::attached::AttachedWorker;
-use pontoon_raft::directory::command::{Command, DrainReason, SidecarInfo};
+use pontoon_raft::directory::command::{Command, DrainReason, SidecarInfo, Terms};
 use pontoon_raft::directory::worker::Attachment;
 use std::sync::Arc;
 use std::time::Duration;
@@ -142,6 +142,14 @@ impl<'a> Control<'a> {
             },
             None => command,
         };
+        let command = match self.terms() {
+            Some(terms) => Command::AdmitWithTerms {
+                admit: Box::new(command),
+                worker: self.hello.worker,
+                terms,
+            },
+            None => command,
+        };
         let reply = directories.propose(self.hello.region, command, timeouts::SIDECAR_GROUP);
         Box::pin(async move { attach_result(reply.await, grant.version) })
     }
@@ -149,6 +157,17 @@ impl<'a> Control<'a> {
     /// Whether the entry format has the hosts of sidecars.
     fn records_hosts(&self) -> bool {
         self.grace().is_some() && self.port.directories.format() >= ISOLATION_FORMAT
+    }
+
+    /// The terms of a worker with sessions, once the entry format has them.
+    fn terms(&self) -> Option<Terms> {
+        let directories = &self.port.directories;
+        let grant = self.hello.grant;
+        let has_terms =
+            !grant.stateless && self.records_hosts() && directories.format() >= RESERVATION_FORMAT;
+        has_terms.then(|| Terms {
+            protect_ms: directories.protect(grant.version).as_millis() as u64,
+        })
     }
 
     /// The delay of a spare worker, once the entry format has that.
@@ -165,11 +184,14 @@ impl<'a> Control<'a> {
         let known = replica.as_ref().and_then(|r| r.worker(self.hello.worker));
         let is_this =
             |a: &Attachment| Some(a.at) == self.attached && a.stream == self.registration.number;
-        // A worker that attached in an older format gets its contact and its host by another attach.
+        // A worker that attached in an older format gets its contact, its host and its terms by another attach.
         let lacks_contact = |r: &Arc<Directory>| {
             r.contact(self.hello.worker).is_none()
                 || (self.records_hosts() && r.sidecar_host(self.hello.worker).is_none())
                 || (self.spare_after_ms().is_some() && r.spare_after(self.hello.worker).is_none())
+                || self
+                    .terms()
+                    .is_some_and(|terms| r.terms(self.hello.worker) != Some(terms))
         };
         known.is_some_and(|worker| worker.attachments.iter().any(|a| a.open && is_this(a)))
             && !(self.grace().is_some() && replica.as_ref().is_some_and(lacks_contact))

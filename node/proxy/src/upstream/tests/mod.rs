@@ -212,6 +212,10 @@ impl Directories for Seen {
         pontoon_raft::machine::GRACE_DEFAULT
     }
 
+    fn protect(&self, _version: VersionId) -> Duration {
+        Duration::ZERO
+    }
+
     fn slots(&self, _version: VersionId) -> Option<u32> {
         None
     }
