@@ -63,3 +63,5 @@ pub const ADMIN_FORMAT: u16 = 9;
 pub const CHECKSUM_FORMAT: u16 = 10;
 /// A directory knows each worker's `--protect`, and keeps the sessions that a node has interrupted from their users' other clients.
 pub const RESERVATION_FORMAT: u16 = 10;
+/// A directory keeps a worker with `--recycle` from getting a second session, so its sidecar need not drain.
+pub const RECYCLE_FORMAT: u16 = 10;

@@ -427,8 +427,7 @@ impl WorkerIncarnation {
         }
         if self.settings.recycle {
             state.first = Some(id);
-            // The slot will be free again before this process has ended, and must stay empty.
-            self.status.send_modify(|status| status.draining = true);
+            self.status.send_modify(|status| status.is_used = true);
         }
         let attempt = state.attempts.get(open.attempt);
         // Registered under the lock, so that any later end of the session waits for this tunnel.

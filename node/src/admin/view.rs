@@ -326,7 +326,7 @@ pub(super) fn ended_session(region: &str, id: RequestId, reason: EndReason) -> p
 fn drain_reason(reason: DrainReason) -> &'static str {
     match reason {
         DrainReason::Health => "health",
-        DrainReason::Sidecar | DrainReason::Restart => "sidecar",
+        DrainReason::Sidecar | DrainReason::Restart | DrainReason::Spent => "sidecar",
         DrainReason::Operator => "operator",
         DrainReason::NoLink => "no link",
         DrainReason::Key => "key",

@@ -138,6 +138,9 @@ pub struct Hello {
     /// The highest binding index of that generation that it knows. It rejects older bindings of that slot.
     #[prost(uint64, tag = "25")]
     pub fence_index: u64,
+    /// The sidecar has --recycle, and sets `Draining.is_used`. Releases up to 0.5.0 only unset `stateless`.
+    #[prost(bool, tag = "26")]
+    pub recycles: bool,
 }
 /// A session that occupies one of the sidecar's slots.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -231,6 +234,10 @@ pub struct Draining {
     /// The drain will end with `stopping`, so sessions without a connection are kept.
     #[prost(bool, tag = "1")]
     pub keeps_sessions: bool,
+    /// The sidecar is not stopping: with --recycle, its process has got its only session. A directory that knows the
+    /// worker's terms needs no drain for that.
+    #[prost(bool, tag = "2")]
+    pub is_used: bool,
 }
 /// Announces that the sidecar exits while its worker keeps running.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

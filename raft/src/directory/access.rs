@@ -3,6 +3,7 @@
 //!
 //! These are kept beside the records of sessions and workers, whose stored form is fixed.
 
+use super::recycle::Restarts;
 use super::terms::Terms;
 
 use super::claims::Claims;
@@ -66,6 +67,8 @@ pub(super) struct Access {
     /// The time until which a session under a per-user limit does not yield to its user's other clients.
     #[serde(skip)]
     pub(super) awaited: OrdMap<RequestId, Clock>,
+    #[serde(skip)]
+    pub(super) restarts: Restarts,
 }
 
 impl Directory {

@@ -5,7 +5,7 @@
 //! epoch, sequence number), the rest inherently.
 
 pub use super::end_reason::{EndReason, EndTexts};
-pub use super::terms::Terms;
+pub use super::terms::{Recycling, Terms};
 use crate::machine::Clock;
 use pontoon_proto::id::{
     FunctionId, KeyId, NodeBoot, NodeId, RequestId, TenantId, VersionId, WorkerId,
@@ -472,6 +472,8 @@ pub enum DrainReason {
     Key,
     /// As `Sidecar`, but a successor may take over, so sessions without a connection are kept.
     Restart,
+    /// With `--recycle`, its only session has ended. From [`RECYCLE_FORMAT`](pontoon_proto::format::RECYCLE_FORMAT) on.
+    Spent,
 }
 
 /// A session's worker and slot. Immutable once assigned.

@@ -170,6 +170,9 @@ impl Step<'_> {
                 account: account.map(Arc::new),
             });
             self.write_tombstone(id, reason, binding);
+            if let Some(binding) = binding {
+                self.spend_process(binding.worker);
+            }
             if let Some(turn) = session.turn() {
                 self.pass_turn(session.version, session.tenant, turn);
             }

@@ -74,6 +74,9 @@ const TERMS: u16 = 4;
 /// The tag of the sessions whose clients are awaited.
 const AWAITED: u16 = 5;
 
+/// The tag of [`super::recycle::Restarts`].
+const RESTARTS: u16 = 6;
+
 #[derive(Serialize, Deserialize)]
 struct Section(u16, #[serde(with = "serde_bytes")] Vec<u8>);
 
@@ -89,6 +92,7 @@ fn write_sections(access: &Access) -> io::Result<Vec<Section>> {
         (!access.spares.is_empty()).then(|| section(SPARES, &access.spares)),
         (!access.terms.is_empty()).then(|| section(TERMS, &access.terms)),
         (!access.awaited.is_empty()).then(|| section(AWAITED, &access.awaited)),
+        (!access.restarts.is_empty()).then(|| section(RESTARTS, &access.restarts)),
     ];
     sections.into_iter().flatten().collect()
 }
@@ -106,6 +110,7 @@ fn read_sections(sections: Vec<Section>, access: &mut Access) -> io::Result<()> 
             CLAIMS => access.claims = codec::read_state(&bytes[..])?,
             TERMS => access.terms = codec::read_state(&bytes[..])?,
             AWAITED => access.awaited = codec::read_state(&bytes[..])?,
+            RESTARTS => access.restarts = codec::read_state(&bytes[..])?,
             _ => {
                 return Err(io::Error::other(format!(
                     "the directory has the unknown section {tag}"

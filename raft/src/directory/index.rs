@@ -100,6 +100,8 @@ pub(super) struct Pool {
     pub(super) free_slots: u32,
     /// The number of preemptible sessions' slots in `free_slots`.
     pub(super) takeable: u32,
+    /// The preemptible sessions of workers with `--recycle`, which are not in `free_slots`.
+    pub(super) recyclable: u32,
     pub(super) queued: u32,
     /// The time at which the head of the queue can be served, as recorded in `due`.
     wake: Option<Clock>,
@@ -113,6 +115,8 @@ pub(super) struct Load {
     ready: bool,
     /// It gets no more sessions.
     leaving: bool,
+    /// It has `--recycle`, so no session can replace another one.
+    recycles: bool,
     pub(super) used: u32,
     /// The number of used slots whose session is preemptible.
     takeable: u32,
@@ -127,14 +131,18 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Number of slots held by sessions that are not preemptible.
+    /// Number of slots that no open can take.
     pub(super) fn in_use(&self) -> u32 {
-        self.used - self.takeable
+        if self.recycles {
+            self.used
+        } else {
+            self.used - self.takeable
+        }
     }
 
-    /// Whether its slot count was lowered so far that preempting a session frees no slot.
-    fn is_overfull(&self) -> bool {
-        self.used > self.slots && self.in_use() >= self.slots
+    /// Whether preempting a session frees a slot. It doesn't with `--recycle`, or if the slot count was lowered too far.
+    fn is_replaceable(&self) -> bool {
+        !self.recycles && (self.used <= self.slots || self.in_use() < self.slots)
     }
 
     /// The load without the fields that depend on history.
@@ -155,6 +163,7 @@ struct Shown {
     /// Its share of the pool's sums.
     free_slots: u32,
     takeable: u32,
+    recyclable: u32,
     yields: Option<Precedence>,
 }
 
@@ -394,6 +403,7 @@ impl Indexes {
                 slots: worker.slots,
                 ready,
                 leaving,
+                recycles: false,
                 used: 0,
                 takeable: 0,
                 yielding: OrdSet::new(),
@@ -408,6 +418,14 @@ impl Indexes {
             // Drops all its holes in one operation: a worker may have 16,384 (H-34).
             self.loads.remove(&id);
         }
+    }
+
+    /// Updates the indexes after a worker's terms have shown that it has `--recycle`.
+    pub(super) fn recycling_began(&mut self, worker: WorkerId) {
+        if let Some(load) = self.loads.get_mut(&worker) {
+            load.recycles = true;
+        }
+        self.reindex_worker(worker);
     }
 
     /// Updates the indexes after a node's boot epoch has ended, or its sweep has finished.
@@ -465,7 +483,8 @@ impl Indexes {
             used: load.used,
             free_slots,
             takeable: load.takeable.min(free_slots),
-            yields: yields.filter(|_| !load.is_overfull()),
+            recyclable: if load.recycles { load.takeable } else { 0 },
+            yields: yields.filter(|_| load.is_replaceable()),
         });
         let ends = (Clock(0), Due::Leaving(worker));
         if load.leaving && load.takeable > 0 {
@@ -485,6 +504,7 @@ impl Indexes {
             pool.ready -= 1;
             pool.free_slots -= old.free_slots;
             pool.takeable -= old.takeable;
+            pool.recyclable -= old.recyclable;
         }
         if let Some(new) = shown {
             if new.has_free {
@@ -496,6 +516,7 @@ impl Indexes {
             pool.ready += 1;
             pool.free_slots += new.free_slots;
             pool.takeable += new.takeable;
+            pool.recyclable += new.recyclable;
         }
         if let Some(load) = self.loads.get_mut(&worker) {
             load.shown = shown;
@@ -602,6 +623,21 @@ impl Indexes {
         self.loads.get(&worker)?.yielding.get_min().copied()
     }
 
+    /// The first preemptible session at the ready workers with `--recycle`. Scans all workers if there is one.
+    pub(super) fn first_recyclable(&self, version: VersionId) -> Option<RequestId> {
+        if self.pool(version).recyclable == 0 {
+            return None;
+        }
+        let loads = self
+            .loads
+            .values()
+            .filter(|load| load.version == version && load.ready && load.recycles);
+        loads
+            .filter_map(|load| load.yielding.get_min())
+            .min()
+            .map(|(_, id)| *id)
+    }
+
     /// A tenant's preemptible sessions of a version, in order of preemption. A hash collision can add those of another tenant
     /// and version.
     pub(super) fn left_by(
@@ -625,7 +661,7 @@ impl Indexes {
     pub(super) fn may_replace_at(&self, worker: WorkerId) -> bool {
         self.loads
             .get(&worker)
-            .is_some_and(|load| load.ready && !load.is_overfull())
+            .is_some_and(|load| load.ready && load.is_replaceable())
     }
 
     /// Whether a worker gets no more sessions.

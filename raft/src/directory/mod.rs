@@ -27,6 +27,7 @@ pub mod queue;
 mod ranking;
 mod read;
 mod records;
+mod recycle;
 pub mod released;
 pub mod session;
 pub mod terms;

@@ -84,10 +84,12 @@ impl Step<'_> {
                 }
                 self.finish(victim, EndReason::Preempted);
             } else {
+                self.recycle_for_queue(version);
                 return self.block(version, ranking);
             }
         }
         self.forget_rankings(version);
+        self.forget_restarts();
     }
 
     /// Moves a tenant that was just served behind the other waiting tenants.

@@ -11,6 +11,20 @@ use std::time::Duration;
 pub struct Terms {
     /// Its version's `--protect`, in milliseconds.
     pub protect_ms: u64,
+    /// Whether its process serves only one session.
+    pub recycling: Recycling,
+}
+
+/// Whether a worker's sidecar has `--recycle`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Recycling {
+    /// It may have, but is 0.5.0 or older. Then it drains from its first session on, so its drain need not be a stop.
+    #[default]
+    Unknown,
+    /// It has not.
+    Off,
+    /// It has; see [`super::recycle`].
+    On,
 }
 
 impl Directory {
@@ -35,13 +49,22 @@ impl Directory {
 impl Step<'_> {
     /// The terms are set first, because the attach binds waiting opens.
     pub(super) fn admit_with_terms(&mut self, admit: Command, id: WorkerId, terms: Terms) -> Reply {
-        let before = self.state.access.terms.insert(id, terms);
+        let before = self.state.terms(id);
+        // It is a property of the sidecar, and the indexes rely on it.
+        let recycling = before.unwrap_or(terms).recycling;
+        self.state
+            .access
+            .terms
+            .insert(id, Terms { recycling, ..terms });
+        let is_new = self.state.worker(id).is_none();
         let reply = self.run(admit);
         if reply != Reply::Attached {
             match before {
                 Some(before) => self.state.access.terms.insert(id, before),
                 None => self.state.access.terms.remove(&id),
             };
+        } else if recycling == Recycling::On {
+            self.admit_recycled(id, is_new);
         }
         reply
     }

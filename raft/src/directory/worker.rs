@@ -283,6 +283,7 @@ impl Step<'_> {
         if reason == DrainReason::NoLink && !on {
             worker.failed_links = 0;
         }
+        self.finish_restart(&worker);
         let version = worker.version;
         self.state.put_worker(worker);
         self.serve(version);

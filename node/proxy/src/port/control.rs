@@ -25,11 +25,11 @@ use pontoon_proto::peer::pass_reply::Outcome;
 use pontoon_proto::worker::refused::Reason;
 use pontoon_proto::worker::sidecar_message::Message;
 use pontoon_proto::worker::{
-    HeldSession, NodeAddress, NodeList, OnlyWorker, OpenTunnel, Ping, SessionEnded, SidecarMessage,
-    Succession, node_message,
+    Draining, HeldSession, NodeAddress, NodeList, OnlyWorker, OpenTunnel, Ping, SessionEnded,
+    SidecarMessage, Succession, node_message,
 };
 use pontoon_raft::directory::Directory;
-use pontoon_raft::directory::command::{Command, DrainReason, EndReason};
+use pontoon_raft::directory::command::{Command, DrainReason, EndReason, Recycling};
 use pontoon_raft::wakes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -129,6 +129,8 @@ pub(super) struct Control<'a> {
     death: String,
     /// The drain reasons as the sidecar wants them.
     drains: BTreeMap<DrainReason, bool>,
+    /// With `--recycle`, the process has got its session, and the sidecar is not stopping.
+    is_used: bool,
     /// When a drain reason was last proposed.
     proposed: Option<Instant>,
     /// The node list that the sidecar has.
@@ -185,6 +187,10 @@ impl<'a> Control<'a> {
             // A proposal of the predecessor's drain may still be in flight.
             drains.extend([(DrainReason::Sidecar, false), (DrainReason::Restart, false)]);
         }
+        if hello.recycling == Recycling::On {
+            // A session may end before it reaches the sidecar, which then keeps its process.
+            drains.insert(DrainReason::Spent, false);
+        }
         Self {
             port,
             key: KeyWatch::new(hello.grant.key, hello.grant.key_valid),
@@ -203,6 +209,7 @@ impl<'a> Control<'a> {
             updated: None,
             end: None,
             death: String::new(),
+            is_used: false,
             proposed: None,
             nodes: port.directories.nodes(),
             failing_since: None,
@@ -460,10 +467,7 @@ impl<'a> Control<'a> {
                     self.report_health();
                 }
             }
-            Message::Draining(drain) if drain.keeps_sessions && self.grace().is_some() => {
-                self.set_drain(DrainReason::Restart, true);
-            }
-            Message::Draining(_) => self.set_drain(DrainReason::Sidecar, true),
+            Message::Draining(drain) => self.drain(drain),
             Message::Undraining(_) => {
                 self.drains.insert(DrainReason::Restart, false);
                 self.set_drain(DrainReason::Sidecar, false);
@@ -515,6 +519,20 @@ impl<'a> Control<'a> {
         self.propose(Command::End { id, reason }, Duration::ZERO);
     }
 
+    fn drain(&mut self, drain: Draining) {
+        self.is_used = drain.is_used;
+        self.drains.remove(&DrainReason::Spent);
+        let may_hand_over = drain.keeps_sessions && self.grace().is_some();
+        self.set_drain(
+            if may_hand_over {
+                DrainReason::Restart
+            } else {
+                DrainReason::Sidecar
+            },
+            true,
+        );
+    }
+
     fn set_drain(&mut self, reason: DrainReason, on: bool) {
         self.drains.insert(reason, on);
         self.publish();
@@ -535,7 +553,13 @@ impl<'a> Control<'a> {
         let Some(known) = replica.as_ref().and_then(|r| r.worker(worker)) else {
             return;
         };
+        // A directory that has the worker's terms gives it no second session.
+        let is_full = self.is_used
+            && replica
+                .as_ref()
+                .is_some_and(|replica| replica.terms(worker).is_some());
         for (&reason, &on) in &self.drains {
+            let on = on && !(is_full && reason == DrainReason::Sidecar);
             if known.draining.contains(&reason) != on {
                 self.proposed = Some(clock::now());
                 let command = Command::DrainWorker { worker, reason, on };

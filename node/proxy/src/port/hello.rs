@@ -11,7 +11,9 @@ use pontoon_proto::id::{NodeBoot, RegionId, RequestId, VersionId, WorkerId};
 use pontoon_proto::worker::refused::Reason;
 use pontoon_proto::worker::{Hello, Succession};
 use pontoon_raft::directory::Directory;
-use pontoon_raft::directory::command::{AttachRefusal, Command, ProcessId, Reply, SidecarHost};
+use pontoon_raft::directory::command::{
+    AttachRefusal, Command, ProcessId, Recycling, Reply, SidecarHost,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +44,7 @@ pub(super) struct AcceptedHello {
     pub(super) spare_after_ms: Option<u64>,
     pub(super) idle_links: Minimum,
     pub(super) grant: Grant,
+    pub(super) recycling: Recycling,
     /// Whether the worker passed its health check.
     pub(super) serving: bool,
     /// The sessions that it holds, each with the generation and the index of its binding.
@@ -241,6 +244,11 @@ pub(super) async fn accept_hello(
             Minimum::Fixed(hello.idle_links.min(SPARES_MAX))
         },
         grant,
+        recycling: match (hello.recycles, hello.stateless) {
+            (true, _) => Recycling::On,
+            (false, true) => Recycling::Off,
+            (false, false) => Recycling::Unknown,
+        },
         serving: !hello.not_serving,
         // Released sidecars report only their sessions.
         fence: held

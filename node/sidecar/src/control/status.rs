@@ -14,6 +14,8 @@ pub(crate) struct WorkerStatus {
     pub(crate) is_failing: bool,
     /// The sidecar is draining.
     pub(crate) draining: bool,
+    /// With `--recycle`, its process has got its only session.
+    pub(crate) is_used: bool,
     /// The drain keeps sessions without a connection for a successor.
     pub(crate) keeps_sessions: bool,
     /// The sidecar exits after such a drain. Nodes get that report instead of `dead`.

@@ -195,6 +195,7 @@ async fn attach<'a>(
         idle_links: settings.spares.unwrap_or(1),
         idle_links_by_slots: settings.spares.is_none(),
         stateless: !settings.recycle,
+        recycles: settings.recycle,
         not_serving: !serving,
         incarnation: incarnation.catalog_incarnation(),
         instance: incarnation.instance,
@@ -410,15 +411,20 @@ impl<K: StreamEvents> Stream<'_, K> {
         {
             self.reported.models.clone_from(&now.models);
         }
-        let drain = if now.draining {
+        // Before format 10, only a drain keeps a second session from a recycled worker.
+        let drain = if now.draining || now.is_used {
             Message::Draining(Draining {
                 keeps_sessions: now.keeps_sessions,
+                is_used: !now.draining,
             })
         } else {
             Message::Undraining(Undraining {})
         };
-        if now.draining != self.reported.draining && self.send(drain) {
+        if (now.draining, now.is_used) != (self.reported.draining, self.reported.is_used)
+            && self.send(drain)
+        {
             self.reported.draining = now.draining;
+            self.reported.is_used = now.is_used;
         }
         while let Some((id, index)) = now.lost.get(self.reported.lost.len()) {
             let ended = SessionEnded {

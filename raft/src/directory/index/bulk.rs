@@ -5,6 +5,7 @@
 //! the result with that of incremental updates.
 
 use super::{CallerId, Due, Indexes, Keys, QueuePosition, Slots, Stake, stakes};
+use crate::directory::command::Recycling;
 use crate::directory::image::Image;
 use crate::directory::session::Session;
 use crate::maps::{SortedMap, dense};
@@ -47,6 +48,14 @@ impl Indexes {
         };
         for worker in image.workers.values() {
             indexes.worker_changed(None, Some(worker));
+            if image
+                .access
+                .terms
+                .get(&worker.id)
+                .is_some_and(|terms| terms.recycling == Recycling::On)
+            {
+                indexes.recycling_began(worker.id);
+            }
         }
         for session in sessions(image) {
             if !session.is_takeable() {

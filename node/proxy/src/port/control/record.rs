@@ -167,6 +167,7 @@ impl<'a> Control<'a> {
             !grant.stateless && self.records_hosts() && directories.format() >= RESERVATION_FORMAT;
         has_terms.then(|| Terms {
             protect_ms: directories.protect(grant.version).as_millis() as u64,
+            recycling: self.hello.recycling,
         })
     }
 

@@ -78,16 +78,46 @@ impl Site {
         &self.workers_in(is_in) | &self.http1
     }
 
-    /// Whether it has a worker that has not failed.
+    /// Whether it has a worker that has not failed, or one is restarting after its session.
     pub(super) fn works(&self) -> bool {
         self.state
             .has_worker_except(self.version.id, &self.unusable(|state| !state.is_working()))
+            || self.restarts() > 0
+    }
+
+    fn restarts(&self) -> u32 {
+        self.state.restarts(self.version.id)
+    }
+
+    /// The number of further opens for which a worker with `--recycle` would restart.
+    pub(super) fn recyclable_slots(&self) -> u32 {
+        self.state.recyclable_slots(self.version.id)
+    }
+
+    /// Whether a worker is restarting for each open that waits here.
+    pub(super) fn is_restarting_for_all(&self) -> bool {
+        (1..=self.restarts()).contains(&self.state.queued(self.version.id))
     }
 
     /// The free slots of the workers that have not failed.
     pub(super) fn free_slots(&self) -> u32 {
         self.state
             .free_slots_except(self.version.id, &self.unusable(|state| !state.is_working()))
+    }
+
+    /// Those of them that have no session.
+    pub(super) fn unused_slots(&self) -> u32 {
+        self.unused_slots_except(&self.unusable(|state| !state.is_working()))
+    }
+
+    fn unused_slots_except(&self, workers: &BTreeSet<WorkerId>) -> u32 {
+        let theirs: u32 = workers
+            .iter()
+            .map(|id| self.state.unused_slots_at(*id))
+            .sum();
+        self.state
+            .unused_slots(self.version.id)
+            .saturating_sub(theirs)
     }
 
     /// Whether a failed worker could get its trial.
@@ -122,11 +152,11 @@ impl Site {
         let state = &self.state;
         let version = self.version.id;
         let others = self.unusable(|_| true);
-        let unused_at_others: u32 = others.iter().map(|id| state.unused_slots_at(*id)).sum();
+
         let trusted = (
             None,
             HealthState::Trusted,
-            state.unused_slots(version).saturating_sub(unused_at_others),
+            self.unused_slots_except(&others),
             state.free_slots_except(version, &others) + freeing,
         );
         let untrusted = self
@@ -241,7 +271,8 @@ impl Sessions {
     /// The [`Self::sites`] that have a worker, or all if none has.
     pub(super) fn served_sites(&self, request: &CallRequest) -> Vec<Site> {
         let mut sites = self.sites(request);
-        let has_worker = |site: &Site| site.state.has_worker(site.version.id);
+        let has_worker =
+            |site: &Site| site.state.has_worker(site.version.id) || site.restarts() > 0;
         if sites.iter().any(has_worker) {
             sites.retain(has_worker);
         }
@@ -375,13 +406,16 @@ impl Sessions {
     }
 }
 
-/// The shortest queue in the nearest region with a working worker, or else with any.
+/// The shortest queue in the nearest region with a working worker, or else with any. Queues that get a new process come first.
 fn queue_site(sites: &[Site]) -> Option<&Site> {
     let order = |site: &&Site| {
+        let queued = site.state.queued(site.version.id);
         (
             !site.works(),
+            site.restarts() <= queued,
+            site.recyclable_slots() == 0,
             site.position,
-            site.state.queued(site.version.id),
+            queued,
         )
     };
     sites.iter().min_by_key(order)

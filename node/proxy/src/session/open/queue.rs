@@ -201,16 +201,26 @@ impl OpenGuard<'_> {
     fn elsewhere(&self, sites: &[Site], version: VersionId) -> Elsewhere {
         let limiter = &self.sessions.0.limiter;
         let mut found = Elsewhere::default();
+        let is_here =
+            |site: &Site| site.group.id() == self.group.id() && site.version.id == version;
+        // An open ends at most one session.
+        let may_recycle = !sites
+            .iter()
+            .any(|site| is_here(site) && site.is_restarting_for_all());
         for site in sites {
             let group = &site.group;
             let other = site.version.id;
-            let is_here = group.id() == self.group.id() && other == version;
+
             // The open has already passed the limits of its own version.
             let is_allowed = || other == version || limiter.has_capacity(other);
-            if is_here || !is_allowed() {
+            if is_here(site) || !is_allowed() {
                 continue;
             }
-            let slots = site.free_slots() as usize;
+            let slots = if may_recycle {
+                site.free_slots() + site.recyclable_slots()
+            } else {
+                site.unused_slots()
+            } as usize;
             if slots > 0 {
                 let of = (site.region, other);
                 let leader = group.leader();
