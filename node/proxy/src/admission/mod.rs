@@ -230,18 +230,14 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// Narrows a request to one version, drawn by its function's weights. `None` if weights don't apply.
+    /// Narrows a stateless call to one version, drawn by its function's weights. `None` if weights don't apply.
     pub(crate) fn draw_version(&self, request: &CallRequest) -> Result<Option<CallRequest>, Fault> {
         let catalog = self.limiter.cluster.catalog().state();
-        if request.named || catalog.weights(request.function).is_empty() {
+        if !request.is_weighted(&catalog) {
             return Ok(None);
         }
-        let weighted = route::with_weight(&catalog, request.function, &request.versions);
-        if weighted.is_empty() {
-            return Err(Fault::FunctionNotFound);
-        }
         // A version at its limit is not drawn.
-        let weighted = request.with_versions(weighted);
+        let weighted = request.with_weight(&catalog)?;
         let allowed = self.allowed(&weighted)?;
         let random = u64::from_le_bytes(random::bytes());
         let version = route::draw(&catalog, request.function, &allowed.versions, random);

@@ -1,14 +1,17 @@
 //! `CallRequest`, the authorized facts by which a call gets a worker: its caller, function, eligible versions and deadline. It
 //! is the input of admission, of opening a session, and of the balancer.
 
-use super::Patience;
+use super::{Patience, route};
 use crate::auth::identity::Reach;
 use crate::health::Model;
 use crate::tunnel::CallKind;
 use pontoon_net::clock;
+use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId, WorkerId};
+use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::Version;
 use pontoon_raft::directory::command::{Credential, Name, Owner};
+use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,6 +93,23 @@ impl CallRequest {
             versions,
             ..self.clone()
         }
+    }
+
+    /// Whether its function's weights apply.
+    pub(crate) fn is_weighted(&self, catalog: &Catalog) -> bool {
+        !self.named && !catalog.weights(self.function).is_empty()
+    }
+
+    /// The same request without the versions that a weight of 0 excludes.
+    pub(crate) fn with_weight(&self, catalog: &Catalog) -> Result<Cow<'_, Self>, Fault> {
+        if !self.is_weighted(catalog) {
+            return Ok(Cow::Borrowed(self));
+        }
+        let weighted = route::with_weight(catalog, self.function, &self.versions);
+        if weighted.is_empty() {
+            return Err(Fault::FunctionNotFound);
+        }
+        Ok(Cow::Owned(self.with_versions(weighted)))
     }
 
     /// The latest time at which it may get a worker.

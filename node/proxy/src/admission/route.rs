@@ -1,6 +1,6 @@
 //! Chooses the version of a new session, and the regions in which it may run.
 //!
-//! Pure: the catalog and a random number are arguments. An open chooses its version once, and keeps it for all attempts. Its
+//! Pure: the catalog and a random number are arguments. An open orders its versions once, and keeps that order for all attempts. Its
 //! regions are looked up again for each attempt, so that policy changes apply while it waits. Regions are ranked by the
 //! catalog's smoothed round trips from this node's region.
 
@@ -46,6 +46,22 @@ pub(crate) fn draw(
         }
     }
     None
+}
+
+/// All versions, in the order of repeated draws. Those without a weight come last.
+pub(crate) fn draw_order(
+    catalog: &Catalog,
+    function: FunctionId,
+    versions: &[Arc<Version>],
+    mut random: impl FnMut() -> u64,
+) -> Arc<[Arc<Version>]> {
+    let mut rest = versions.to_vec();
+    let mut order = Vec::with_capacity(rest.len());
+    while let Some(drawn) = draw(catalog, function, &rest, random()) {
+        rest.retain(|version| version.id != drawn.id);
+        order.push(drawn);
+    }
+    order.into_iter().chain(rest).collect()
 }
 
 /// Whether new sessions may run on a version. It may have been deactivated since the call arrived.

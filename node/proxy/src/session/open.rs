@@ -1,7 +1,7 @@
 //! Opens a session for a call, or joins the existing one if the call names or shares it. A session may also start held, without a call.
 //!
-//! If the function has weights, an open picks a version at random by them. Then it tries the regions where that version may run.
-//! It prefers one in which the local replica shows a free slot, and that region's Raft group confirms the slot. Otherwise it waits in
+//! If the function has weights, an open orders the versions at random by them, and takes the first that has a free slot.
+//! It prefers a region in which the local replica shows a free slot, and that region's Raft group confirms the slot. Otherwise it waits in
 //! one region's [`queue`], and moves if a slot becomes free elsewhere.
 //! Its [`placement`] may make it wait in this node's [`lines`] first.
 //! It tries a second region only after the first has rejected it or confirmed its cancel (H-13), or one call could get two workers.
@@ -25,7 +25,7 @@ use super::leave::Departure;
 use super::retry::RETRY_PAUSE;
 use super::service::SpeculativeStream;
 use super::watch::Waiter;
-use crate::admission::route::Candidate;
+use crate::admission::route::{self, Candidate};
 use crate::admission::{self, Admission, CallRequest};
 use crate::relay::DeliveryState;
 use crate::timeouts;
@@ -164,10 +164,14 @@ impl Sessions {
         let mut why = RetryReason::NoSlot;
         let mut awaited_claims = BTreeMap::new();
         let admission = self.0.limiter.admission(request.tenant);
-        let versions = Arc::clone(&request.versions);
-        if let Some(drawn) = admission.draw_version(request)? {
-            *request = drawn;
+        let catalog = || self.0.cluster.catalog().state();
+        if request.is_weighted(&catalog()) {
+            let random = || u64::from_le_bytes(pontoon_net::random::bytes());
+            request.versions =
+                route::draw_order(&catalog(), request.function, &request.versions, random);
         }
+        // A function without any weight fails immediately.
+        request.with_weight(&catalog())?;
         let mut open = Open {
             request,
             admission,
@@ -179,10 +183,7 @@ impl Sessions {
             let request = &*open.request;
             match self.find_shared(request) {
                 None => {}
-                Some((id, true)) => {
-                    open.request.versions = versions;
-                    return Ok(Found::Shared(id));
-                }
+                Some((id, true)) => return Ok(Found::Shared(id)),
                 // The shared session is queued for a slot, so this call waits too.
                 Some((_, false)) => {
                     let mut deadline = request.deadline;
@@ -207,10 +208,12 @@ impl Sessions {
                     continue;
                 }
             }
-            let allowed = open.admission.allowed(request)?;
+            let weighted = request.with_weight(&catalog())?;
+            let allowed = open.admission.allowed(&weighted)?;
             let mut deadline = request.deadline;
             let turn = self.await_turn(&allowed, &mut deadline).await;
             drop(allowed);
+            drop(weighted);
             open.request.deadline = deadline;
             let (placement, claim) = match turn {
                 Ok(Turn::Attempt(placement, claim)) => (placement, claim),
@@ -230,7 +233,6 @@ impl Sessions {
             let request = &mut *open.request;
             match attempt {
                 Attempt::Found(found) => {
-                    request.versions = versions;
                     if let Found::New(Opened { version, .. }) = found {
                         let function = request.function;
                         let tenant = request.tenant;
@@ -296,15 +298,15 @@ impl Sessions {
 
     /// The regions and versions in which this open may be tried, best first.
     fn candidates(&self, request: &CallRequest) -> Vec<(Candidate, Group<Directory>)> {
-        let mut candidates =
-            admission::candidates(&self.0.cluster, &self.0.region, &request.versions);
+        let cluster = &self.0.cluster;
+        let catalog = cluster.catalog().state();
+        // The weights may have changed during the wait.
+        let Ok(weighted) = request.with_weight(&catalog) else {
+            return Vec::new();
+        };
+        let mut candidates = admission::candidates(cluster, &self.0.region, &weighted.versions);
         if request.name.is_some() && !self.has_claims() {
-            let lock = self
-                .0
-                .cluster
-                .catalog()
-                .state()
-                .name_region(request.function);
+            let lock = catalog.name_region(request.function);
             candidates
                 .retain(|(candidate, _)| lock.is_some_and(|lock| lock.region == candidate.region));
         }

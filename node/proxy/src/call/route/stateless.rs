@@ -37,16 +37,19 @@ impl<J: SessionService> Lookup<'_, J> {
             || self.caller.granted_session().is_some()
             || !matches!(self.connection.pinned(&self.key), Pinned::No);
         let random = u64::from_le_bytes(random::bytes());
-        match route::draw(&catalog, self.key.function, versions, random) {
-            Some(drawn) if !has_session => *versions = Arc::new([drawn]),
-            _ => {
-                let of_kind = versions
-                    .iter()
-                    .filter(|one| catalog.stateless(one.id) != has_session);
-                *versions = of_kind.cloned().collect();
-            }
-        }
-        catalog.stateless(versions[0].id)
+        let drawn = route::draw(&catalog, self.key.function, versions, random);
+        let is_stateless =
+            !has_session && drawn.as_ref().is_none_or(|one| catalog.stateless(one.id));
+        *versions = match drawn.filter(|_| is_stateless) {
+            Some(drawn) => Arc::new([drawn]),
+            // An open draws among the versions with sessions, because one may be full.
+            None => versions
+                .iter()
+                .filter(|one| catalog.stateless(one.id) == is_stateless)
+                .cloned()
+                .collect(),
+        };
+        is_stateless
     }
 }
 

@@ -48,6 +48,8 @@ pub(super) struct Site {
     pub(super) group: Group<Directory>,
     pub(super) version: Arc<Version>,
     state: Arc<Directory>,
+    /// The position of its version in the order that was drawn by weights; 0 without weights.
+    draw: usize,
     /// The position of its region in the open's order.
     position: u64,
     /// Its ready workers that are not trusted.
@@ -224,6 +226,7 @@ impl Sessions {
         let mut sites: Vec<Site> = Vec::new();
         // Avoiding workers needs format 7, which is also the format that introduced links.
         let can_avoid = self.port().supports_links();
+        let is_weighted = request.is_weighted(&self.0.cluster.catalog().state());
         for (
             Candidate {
                 region, version, ..
@@ -241,9 +244,14 @@ impl Sessions {
             if can_avoid && request.kind == CallKind::Grpc {
                 http1 = self.0.http1_workers.of(version.id, &state);
             }
+            let draw = request
+                .versions
+                .iter()
+                .position(|one| is_weighted && one.id == version.id);
             sites.push(Site {
                 region,
                 group,
+                draw: draw.unwrap_or(0),
                 version,
                 state,
                 position,
@@ -368,8 +376,10 @@ impl Sessions {
         if would_be_misplaced && free <= claimed.by_all {
             return Ok(None);
         }
-        let Some(&(site, (best, _, worker))) = slots.iter().min_by_key(|(_, (rank, ..))| *rank)
-        else {
+        let best = slots
+            .iter()
+            .min_by_key(|(site, (rank, ..))| (rank.is_last_resort, site.draw, *rank));
+        let Some(&(site, (best, _, worker))) = best else {
             return Ok(queue_site(&sites).map(|site| site.placement(true, None)));
         };
         let trial = worker.filter(|_| best.tier == Tier::Trial);
@@ -414,6 +424,7 @@ fn queue_site(sites: &[Site]) -> Option<&Site> {
             !site.works(),
             site.restarts() <= queued,
             site.recyclable_slots() == 0,
+            site.draw,
             site.position,
             queued,
         )
