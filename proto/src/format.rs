@@ -65,3 +65,5 @@ pub const CHECKSUM_FORMAT: u16 = 10;
 pub const RESERVATION_FORMAT: u16 = 10;
 /// A directory keeps a worker with `--recycle` from getting a second session, so its sidecar need not drain.
 pub const RECYCLE_FORMAT: u16 = 10;
+/// Named sessions are preempted last, and never for an open that has an unused slot.
+pub const SPARED_NAMES_FORMAT: u16 = 10;

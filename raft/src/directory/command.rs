@@ -267,6 +267,8 @@ pub enum Command {
         /// The session.
         id: RequestId,
     },
+    /// An `OpenRanked` that preempts no named session, because another region or version has an unused slot. It should not wait.
+    OpenSparingNames(Box<RankedOpen>),
 }
 
 /// A name that is reserved for one session.

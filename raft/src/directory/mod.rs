@@ -124,6 +124,8 @@ struct Step<'a> {
     touches: u32,
     /// Whether this command binds to the busiest worker, not to the least busy one.
     packs: bool,
+    /// Whether the open that is being placed may preempt no named session.
+    spares_names: bool,
     effects: &'a mut Vec<Effect>,
 }
 
@@ -234,7 +236,8 @@ impl Step<'_> {
             Command::ClaimName { claim, id } => self.claim_for(id, claim),
             Command::ReleaseClaims(claims) => self.release_claims(claims),
             Command::FenceNames { function, epoch } => self.fence_names(function, epoch),
-            Command::OpenRanked(open) => self.open_with(*open),
+            Command::OpenRanked(open) => self.open_with(*open, false),
+            Command::OpenSparingNames(open) => self.open_with(*open, true),
             Command::Rank {
                 version,
                 node,
@@ -245,12 +248,15 @@ impl Step<'_> {
                 Reply::Done
             }
             open => match released::unwrap(open) {
-                Some((open, options)) => self.open_with(command::RankedOpen {
-                    open,
-                    options,
-                    ranking: Default::default(),
-                    trial: None,
-                }),
+                Some((open, options)) => self.open_with(
+                    command::RankedOpen {
+                        open,
+                        options,
+                        ranking: Default::default(),
+                        trial: None,
+                    },
+                    false,
+                ),
                 None => Reply::Stale,
             },
         }
@@ -290,6 +296,7 @@ impl Machine for Directory {
             index,
             touches,
             packs: false,
+            spares_names: false,
             effects,
         };
         let reply = step.run(command);

@@ -25,10 +25,11 @@ struct Targets {
     avoided: BTreeSet<WorkerId>,
     ranking: Ranking,
     trial: Option<WorkerId>,
+    spares_names: bool,
 }
 
 impl Step<'_> {
-    pub(super) fn open_with(&mut self, ranked: RankedOpen) -> Reply {
+    pub(super) fn open_with(&mut self, ranked: RankedOpen, spares_names: bool) -> Reply {
         let RankedOpen {
             open,
             options,
@@ -64,6 +65,7 @@ impl Step<'_> {
                 avoided: avoid,
                 ranking,
                 trial,
+                spares_names,
             },
         );
         self.packs = false;
@@ -106,11 +108,7 @@ impl Step<'_> {
         if self.state.sessions.len() >= SESSIONS_MAX {
             return Reply::QueueFull;
         }
-        let Targets {
-            avoided,
-            ranking,
-            trial,
-        } = targets;
+        let ranking = &targets.ranking;
         self.rank(version, at.node, ranking);
         // Queued opens come first, even if slots have only just become free.
         self.serve(version);
@@ -123,9 +121,7 @@ impl Step<'_> {
         // Any slot that is left now is one that the queue can't use, or the user's own.
         let may_overtake = self.state.format >= SCHEDULER_FORMAT && self.touches > 0;
         if (self.state.queued(version) == 0 || may_overtake)
-            && let Some(worker) = trial
-                .and_then(|worker| self.make_room_for_trial(version, worker, ranking))
-                .or_else(|| self.make_room_ranked(version, session.tenant, avoided, ranking))
+            && let Some(worker) = self.place(&session, targets)
         {
             self.announce(&session, at, limited.map(|(user, _)| user));
             return Reply::Bound(self.bind(session, worker, at, seq));
@@ -151,6 +147,22 @@ impl Step<'_> {
             Found::Ended(reason) => Reply::Ended(reason),
             Found::Unknown => Reply::NotFound,
         }
+    }
+
+    /// Finds a slot for an open that does not wait.
+    fn place(&mut self, session: &Session, targets: &Targets) -> Option<WorkerId> {
+        let Targets {
+            avoided,
+            ranking,
+            trial,
+            spares_names,
+        } = targets;
+        self.spares_names = *spares_names;
+        let worker = trial
+            .and_then(|worker| self.make_room_for_trial(session.version, worker, ranking))
+            .or_else(|| self.make_room_ranked(session.version, session.tenant, avoided, ranking));
+        self.spares_names = false;
+        worker
     }
 
     /// Counts a new session against the rate limits of other nodes, and against its user's limit if there is one.

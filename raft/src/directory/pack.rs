@@ -1,7 +1,7 @@
 //! Placement `pack`: a new session goes to the busiest worker that has a slot for it, so that other workers become empty.
 //!
 //! The slot of a preemptible session counts as free here, even if another worker has an unused one. Otherwise such sessions
-//! would fill every worker in turn.
+//! would fill every worker in turn. That excludes named sessions, whose users would lose their state without an error.
 
 use super::Step;
 use super::command::EndReason;
@@ -53,7 +53,7 @@ impl Step<'_> {
         let may_end = |worker: &WorkerId| {
             indexes
                 .first_yielding(*worker)
-                .is_some_and(|(place, _)| place.free_from() <= self.now())
+                .is_some_and(|(place, _)| self.may_preempt(place) && !place.is_named())
         };
         let left = indexes
             .yielding_workers(version)
@@ -90,7 +90,7 @@ impl Step<'_> {
         let own = indexes
             .left_by(version, tenant)
             .take(OWN_MAX)
-            .find(|(_, id)| is_there(id));
+            .find(|(place, id)| !place.is_named() && is_there(id));
         own.or_else(|| indexes.first_yielding(worker))
             .map(|(_, id)| id)
     }

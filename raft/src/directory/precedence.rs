@@ -1,42 +1,81 @@
 //! The sort key that decides which session without a client is preempted first when a new session needs its slot.
 
 use crate::machine::Clock;
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// How long a slot is protected after a clean close, in entries before `LEFT_FORMAT`. A client that intends to continue has
 /// reconnected by then.
 pub(super) const PREEMPT_AFTER: Duration = Duration::from_secs(5);
 
+/// The classes of sessions without a client, in the order of preemption. It is stored as a byte, which was a `bool` up to format 9.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "u8", into = "u8")]
+pub enum Class {
+    /// No client has resumed it.
+    Unresumed,
+    /// A client has resumed it by its id or cookie.
+    Resumed,
+    /// It has a name, so its user would get a new session without an error. From
+    /// [`SPARED_NAMES_FORMAT`](pontoon_proto::format::SPARED_NAMES_FORMAT) on.
+    Named,
+}
+
+impl From<bool> for Class {
+    fn from(is_resumed: bool) -> Self {
+        u8::from(is_resumed).into()
+    }
+}
+
+impl From<u8> for Class {
+    fn from(number: u8) -> Self {
+        match number {
+            0 => Self::Unresumed,
+            1 => Self::Resumed,
+            _ => Self::Named,
+        }
+    }
+}
+
+impl From<Class> for u8 {
+    fn from(class: Class) -> Self {
+        class as u8
+    }
+}
+
 /// The sort key of a preemptible session: the lowest is preempted first.
 ///
-/// Sessions that were never resumed come first, then resumed ones, then those that were held before `LEFT_FORMAT`. Within each
-/// class, the one that was left longest ago comes first.
+/// The two highest bits are its [`Class`], or 3 if it was held before `LEFT_FORMAT`. Within each class, the session that was left
+/// longest ago comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Precedence(pub(super) u64);
 
 impl Precedence {
-    const RETURNED: u64 = 1 << 62;
-    const HELD: u64 = 1 << 63;
-    const CLASS: u64 = Self::RETURNED | Self::HELD;
+    const TIME_BITS: u32 = 62;
+    const TIME: u64 = (1 << Self::TIME_BITS) - 1;
+    const HELD: u64 = 3;
 
     /// The key of a session whose slot may be taken now.
-    pub(super) fn takeable(returned: bool, since: Clock) -> Self {
-        let class = if returned { Self::RETURNED } else { 0 };
-        Self(since.0 & !Self::CLASS | class)
+    pub(super) fn takeable(class: Class, since: Clock) -> Self {
+        Self(since.0 & Self::TIME | (class as u64) << Self::TIME_BITS)
     }
 
     /// The key of a session that has been held since a clean close at `since`.
     pub(super) fn held(since: Clock) -> Self {
-        Self(since.0 & !Self::CLASS | Self::HELD)
+        Self(since.0 & Self::TIME | Self::HELD << Self::TIME_BITS)
     }
 
     pub(super) fn is_takeable(self) -> bool {
-        self.0 & Self::HELD == 0
+        self.class() != Self::HELD
+    }
+
+    pub(super) fn is_named(self) -> bool {
+        self.class() == Class::Named as u64
     }
 
     /// The key's class, without its time.
     pub(super) fn class(self) -> u64 {
-        self.0 & Self::CLASS
+        self.0 >> Self::TIME_BITS
     }
 
     /// The first instant at which its slot may be taken.
@@ -45,6 +84,6 @@ impl Precedence {
             return Clock(0);
         }
         // Strictly after `PREEMPT_AFTER`.
-        Clock(self.0 & !Self::CLASS).after(PREEMPT_AFTER + Duration::from_millis(1))
+        Clock(self.0 & Self::TIME).after(PREEMPT_AFTER + Duration::from_millis(1))
     }
 }

@@ -194,9 +194,8 @@ impl Step<'_> {
         sessions: impl Iterator<Item = (Precedence, RequestId, WorkerId)>,
     ) -> Option<(RequestId, WorkerId)> {
         let mut class = None;
-        let now = self.now();
         let equal = sessions.take_while(|(place, ..)| {
-            place.free_from() <= now && *class.get_or_insert(place.class()) == place.class()
+            self.may_preempt(*place) && *class.get_or_insert(place.class()) == place.class()
         });
         let busy = |(place, id, worker): &(Precedence, RequestId, WorkerId)| {
             (
@@ -208,6 +207,11 @@ impl Step<'_> {
         };
         let least = equal.take(LONGEST_LEFT).min_by_key(busy);
         least.map(|(_, id, worker)| (id, worker))
+    }
+
+    /// Whether the open that is being placed may preempt a session now.
+    pub(super) fn may_preempt(&self, place: Precedence) -> bool {
+        place.free_from() <= self.now() && !(self.spares_names && place.is_named())
     }
 
     /// Whether a worker's last open got no tunnel.

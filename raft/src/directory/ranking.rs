@@ -122,9 +122,8 @@ impl Step<'_> {
             return Some(worker);
         }
         let (place, id) = self.state.indexes.first_yielding(worker)?;
-        let may_preempt = is_ready
-            && self.state.indexes.may_replace_at(worker)
-            && place.free_from() <= self.now();
+        let may_preempt =
+            is_ready && self.state.indexes.may_replace_at(worker) && self.may_preempt(place);
         (may_preempt && self.pick(version, &ranking.failed).is_none()).then(|| {
             self.spend();
             self.finish(id, EndReason::Preempted);

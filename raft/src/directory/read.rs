@@ -267,14 +267,15 @@ impl Directory {
         self.indexes.pool(version).ready as usize > ready.count()
     }
 
-    /// Whether a worker other than these has a slot for a new session of this version.
+    /// Whether a worker other than these has a slot for a new session of this version, without preempting a named session.
     pub fn has_slot_except(&self, version: VersionId, avoided: &BTreeSet<WorkerId>) -> bool {
         let indexes = &self.indexes;
         let is_allowed = |id: &WorkerId| !avoided.contains(id);
         let first_left =
             || indexes.first_yielding(indexes.yielding_workers(version).find(is_allowed)?);
         indexes.free_workers(version).any(|id| is_allowed(&id))
-            || first_left().is_some_and(|(place, _)| place.free_from() <= self.clock)
+            || first_left()
+                .is_some_and(|(place, _)| place.free_from() <= self.clock && !place.is_named())
     }
 
     /// The time at which an unattached worker will be declared lost, regardless of the progress of sweeps.

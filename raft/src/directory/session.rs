@@ -24,11 +24,14 @@
 
 pub use super::command::Leaving;
 use super::command::{Binding, EndReason, Reply};
+pub use super::precedence::Class;
 use super::precedence::{PREEMPT_AFTER, Precedence};
 use super::{Directory, EndedBoots, Found, Step};
 use crate::machine::Clock;
 use crate::maps::SortedMap;
-use pontoon_proto::format::{LEFT_FORMAT, RESERVATION_FORMAT, SCHEDULER_FORMAT};
+use pontoon_proto::format::{
+    LEFT_FORMAT, RESERVATION_FORMAT, SCHEDULER_FORMAT, SPARED_NAMES_FORMAT,
+};
 use pontoon_proto::id::{FunctionId, NodeBoot, NodeId, RequestId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -120,8 +123,8 @@ pub struct Left {
     pub takeable: bool,
     /// The time at which a protected session becomes takeable, or a takeable one ends.
     pub until: Clock,
-    /// As in [`Past`].
-    pub returned: bool,
+    /// Its place in the order of preemption.
+    pub class: Class,
 }
 
 /// A queued open.
@@ -230,7 +233,7 @@ impl Session {
     pub(super) fn precedence(&self) -> Option<Precedence> {
         match &self.state {
             State::Left(_, left) if left.takeable => {
-                Some(Precedence::takeable(left.returned, left.since))
+                Some(Precedence::takeable(left.class, left.since))
             }
             State::Held(_, hold) if hold.clean && self.yields() => {
                 Some(Precedence::held(hold.since))
@@ -329,7 +332,7 @@ impl Session {
                         since: hold.since,
                         takeable: false,
                         until: hold.until,
-                        returned: self.past().returned,
+                        class: self.past().returned.into(),
                     };
                     State::Left(binding, left)
                 }
@@ -367,7 +370,7 @@ impl Session {
             since: now,
             takeable,
             until: if takeable { now.after(KEPT) } else { until },
-            returned: past.returned,
+            class: past.returned.into(),
         }
     }
 
@@ -564,7 +567,10 @@ impl Step<'_> {
                 if session.window_asked {
                     self.await_client(id, now.after(session.window()));
                 }
-                State::Left(binding, session.left(now, past, protect))
+                State::Left(
+                    binding,
+                    self.classified(id, session.left(now, past, protect)),
+                )
             };
         }
         let version = session.version;
@@ -582,9 +588,9 @@ impl Step<'_> {
         let Some(session) = self.state.sessions.get(&id) else {
             return false;
         };
-        let (since, returned) = match &session.state {
-            State::Left(_, left) if !left.takeable => (left.since, left.returned),
-            State::Held(_, hold) => (hold.since, false),
+        let (since, class) = match &session.state {
+            State::Left(_, left) if !left.takeable => (left.since, left.class),
+            State::Held(_, hold) => (hold.since, Class::Unresumed),
             _ => return false,
         };
         let Some(binding) = session.binding() else {
@@ -598,14 +604,22 @@ impl Step<'_> {
             since,
             takeable: true,
             until: self.now().after(KEPT),
-            returned,
+            class,
         };
         let session = Session {
-            state: State::Left(binding, left),
+            state: State::Left(binding, self.classified(id, left)),
             ..Session::clone(session)
         };
         self.state.put_session(session);
         true
+    }
+
+    /// Puts a named session in its class.
+    fn classified(&self, id: RequestId, mut left: Left) -> Left {
+        if self.state.format >= SPARED_NAMES_FORMAT && self.state.name_of(id).is_some() {
+            left.class = Class::Named;
+        }
+        left
     }
 
     /// Ends a session and serves the queue.

@@ -334,6 +334,7 @@ impl Sessions {
             avoid,
             ranking,
             trial,
+            spares_names,
         } = placement;
         let Open {
             ref mut request,
@@ -438,8 +439,13 @@ impl Sessions {
             user,
             ..options
         };
-        let open = if format >= SCHEDULER_FORMAT && ranking != Ranking::default() {
-            Command::OpenRanked(Box::new(RankedOpen {
+        let open = if spares_names || format >= SCHEDULER_FORMAT && ranking != Ranking::default() {
+            let command = if spares_names {
+                Command::OpenSparingNames
+            } else {
+                Command::OpenRanked
+            };
+            command(Box::new(RankedOpen {
                 open,
                 options,
                 ranking,

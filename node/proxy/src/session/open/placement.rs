@@ -14,7 +14,7 @@ use crate::peer::{slots_ceded, user_key};
 use crate::tunnel::CallKind;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
-use pontoon_proto::format::SCHEDULER_FORMAT;
+use pontoon_proto::format::{SCHEDULER_FORMAT, SPARED_NAMES_FORMAT};
 use pontoon_proto::id::{RegionId, VersionId, WorkerId};
 use pontoon_raft::catalog::command::Version;
 use pontoon_raft::directory::Directory;
@@ -33,6 +33,8 @@ pub(super) struct Placement {
     pub(super) avoid: BTreeSet<WorkerId>,
     pub(super) ranking: Ranking,
     pub(super) trial: Option<WorkerId>,
+    /// Another site has an unused slot, so no named session may be preempted (C-SCH-2).
+    pub(super) spares_names: bool,
 }
 
 /// The opens that have left this node's lines, and that the replicas don't show yet.
@@ -61,7 +63,14 @@ pub(super) struct Site {
 /// A rank, the number of its slots, and their worker unless that is any trusted one.
 type Slots = (Rank, u32, Option<WorkerId>);
 
+/// Identifies a [`Site`].
+pub(in crate::session) type SiteId = (RegionId, VersionId);
+
 impl Site {
+    pub(super) fn id(&self) -> SiteId {
+        (self.region, self.version.id)
+    }
+
     fn workers_in(&self, is_in: impl Fn(HealthState) -> bool) -> BTreeSet<WorkerId> {
         let workers = self.health.iter().filter(|(_, state)| is_in(**state));
         workers.map(|(id, _)| *id).take(WORKERS_MAX).collect()
@@ -120,6 +129,19 @@ impl Site {
         self.state
             .unused_slots(self.version.id)
             .saturating_sub(theirs)
+    }
+
+    /// Whether an open could get a slot that no named session has.
+    fn has_slot_besides_names(&self) -> bool {
+        self.state
+            .has_slot_except(self.version.id, &(&self.ranking().failed | &self.http1))
+            || self.has_unused_trial()
+    }
+
+    fn has_unused_trial(&self) -> bool {
+        let due = self.workers_in(|state| state == HealthState::TrialDue);
+        due.difference(&self.http1)
+            .any(|id| self.state.unused_slots_at(*id) > 0)
     }
 
     /// Whether a failed worker could get its trial.
@@ -196,6 +218,7 @@ impl Site {
             avoid: self.http1.clone(),
             ranking: self.ranking(),
             trial,
+            spares_names: false,
         }
     }
 
@@ -360,10 +383,19 @@ impl Sessions {
         sites.retain(|site| self.is_within_user_limit(request, site, claimed.by_user));
         let mut rivals = Rivals::default();
         sites.iter().for_each(|site| site.add_to(&mut rivals));
+        let can_spare = catalog.format() >= SPARED_NAMES_FORMAT;
+        let spares_names = |site: &Site| {
+            can_spare
+                && sites
+                    .iter()
+                    .any(|other| other.id() != site.id() && other.unused_slots() > 0)
+        };
         let slots = sites.iter().flat_map(|site| {
             let freeing = self.0.leaves.freeing(site.region, site.version.id) as u32;
+            let is_usable = freeing > 0 || !spares_names(site) || site.has_slot_besides_names();
             site.slots(freeing, rivals)
                 .into_iter()
+                .filter(move |_| is_usable)
                 .map(move |slots| (site, slots))
         });
         let slots = Vec::from_iter(slots);
@@ -384,7 +416,10 @@ impl Sessions {
         };
         let trial = worker.filter(|_| best.tier == Tier::Trial);
         Ok(Some(if has_rankings {
-            site.placement(false, trial)
+            Placement {
+                spares_names: spares_names(site),
+                ..site.placement(false, trial)
+            }
         } else {
             site.placement_without_ranking(best, trial)
         }))
