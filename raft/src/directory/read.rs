@@ -2,7 +2,7 @@
 //!
 //! Ended boot epochs and lost workers are hidden immediately, although their records are swept over the following ticks.
 
-use super::command::{Binding, EndReason};
+use super::command::{Binding, EndReason, Owner};
 use super::index::{Load, MIXER, Stake};
 use super::session::{Session, State, TOMBSTONE};
 use super::worker::Worker;
@@ -220,6 +220,41 @@ impl Directory {
                 .and_then(|before| rotated_position(round, tenants, tenant.0.as_u128(), before))
                 .is_some_and(|position| position < slots)
         })
+    }
+
+    /// The approximate number of opens that are served before a waiting one; `None` unless it is its user's first.
+    pub fn turns_before(&self, id: RequestId) -> Option<usize> {
+        let session = self.session(id)?;
+        let (owner, 0) = self.access.users.position(id, 1)? else {
+            return None;
+        };
+        let owners = self
+            .access
+            .users
+            .owners(session.version, session.tenant)
+            .take(COMPARED_MAX);
+        let rounds = owners.take_while(|other| *other != owner).count();
+        let tenants = || self.indexes.turns.of(session.version).take(COMPARED_MAX);
+        Some(
+            rounds * tenants().count()
+                + tenants()
+                    .take_while(|(_, other)| *other != session.tenant)
+                    .count(),
+        )
+    }
+
+    /// The same for an open that would join the queue now; `None` if its user already waits here.
+    pub fn turns_before_newcomer(
+        &self,
+        version: VersionId,
+        tenant: TenantId,
+        owner: Owner,
+    ) -> Option<usize> {
+        let mut owners = self.access.users.owners(version, tenant).take(COMPARED_MAX);
+        let rounds = owners.try_fold(0, |count, other| (other != owner).then_some(count + 1))?;
+        let tenants = self.indexes.turns.of(version).take(COMPARED_MAX);
+        let others = tenants.filter(|(_, other)| *other != tenant).count();
+        Some((rounds + (rounds + 1) * others).min(self.queued(version) as usize))
     }
 
     /// The ready workers of a version. A hint, like [`Self::free_slots`].

@@ -68,6 +68,7 @@ struct Inner {
     waiters: Waiters,
     http1_workers: open::Http1Workers,
     lines: open::Lines,
+    turnover: open::Turnover,
     /// When the last free slot of each version in each region was taken.
     used_up: LastSeen,
     /// Lets one of the opens that wait in a directory propose a new ranking, or pass that of another node.
@@ -101,6 +102,7 @@ impl Sessions {
             waiters: Waiters::default(),
             http1_workers: open::Http1Workers::default(),
             lines: open::Lines::default(),
+            turnover: open::Turnover::default(),
             used_up: LastSeen::default(),
             rankings: RepeatFilter::every(Duration::from_millis(100)),
             trials: RepeatFilter::every(Duration::from_secs(5)),

@@ -2,7 +2,7 @@
 //!
 //! If the function has weights, an open orders the versions at random by them, and takes the first that has a free slot.
 //! It prefers a region in which the local replica shows a free slot, and that region's Raft group confirms the slot. Otherwise it waits in
-//! one region's [`queue`], and moves if a slot becomes free elsewhere.
+//! one region's [`queue`], and moves if a slot becomes free elsewhere, or for its [`turns`].
 //! Its [`placement`] may make it wait in this node's [`lines`] first.
 //! It tries a second region only after the first has rejected it or confirmed its cancel (H-13), or one call could get two workers.
 //! It is complete once its first tunnel is up; until then a client learns its id only from the response to a speculative call.
@@ -14,9 +14,11 @@ mod names;
 mod options;
 mod placement;
 mod queue;
+mod turns;
 
 pub(super) use http1::Http1Workers;
 pub(super) use lines::Lines;
+pub(super) use turns::Turnover;
 
 use super::SessionService as _;
 use super::Sessions;
@@ -33,7 +35,7 @@ use crate::tunnel::{Target, Tunnel, TunnelError};
 use crate::upstream::{Return, SpeculativeTunnel, TunnelRequest};
 use claims::NameGrant;
 use lines::{Claim, Turn};
-use placement::Placement;
+use placement::{Placement, SiteId};
 use pontoon_net::clock;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::fault::Fault;
@@ -90,6 +92,8 @@ enum Attempt {
     Found(Found),
     /// Nothing is bound or queued there, so another region or worker may be tried.
     Elsewhere(RetryReason),
+    /// The open has left its queue for that of another site.
+    Move(SiteId),
 }
 
 /// The reason for another attempt. It determines the error at the deadline.
@@ -163,6 +167,7 @@ impl Sessions {
         }
         let mut why = RetryReason::NoSlot;
         let mut awaited_claims = BTreeMap::new();
+        let mut next_queue = None;
         let admission = self.0.limiter.admission(request.tenant);
         let catalog = || self.0.cluster.catalog().state();
         if request.is_weighted(&catalog()) {
@@ -211,7 +216,13 @@ impl Sessions {
             let weighted = request.with_weight(&catalog())?;
             let allowed = open.admission.allowed(&weighted)?;
             let mut deadline = request.deadline;
-            let turn = self.await_turn(&allowed, &mut deadline).await;
+            let mut turn = self.await_turn(&allowed, &mut deadline).await;
+            if let (Some(site), Ok(Turn::Attempt(placement, _))) = (next_queue.take(), &mut turn)
+                && placement.wait
+                && let Some(there) = self.place_in_queue(&allowed, site)
+            {
+                *placement = there;
+            }
             drop(allowed);
             drop(weighted);
             open.request.deadline = deadline;
@@ -242,6 +253,7 @@ impl Sessions {
                     }
                     return Ok(found);
                 }
+                Attempt::Move(site) => next_queue = Some(site),
                 Attempt::Elsewhere(RetryReason::QueueFull) => {
                     return Err(self.0.limiter.reject_full_queue());
                 }
@@ -486,11 +498,15 @@ impl Sessions {
                     admission.replicated();
                     self.report_wait(request, region, version.id, &group.state());
                     match guard.wait_in_queue(request, region, version.id).await? {
-                        Some(binding) if self.is_misplaced(request, version.id, binding.worker) => {
+                        Ok(binding) if self.is_misplaced(request, version.id, binding.worker) => {
                             return guard.cancel(request, RetryReason::NoSlot).await;
                         }
-                        Some(binding) => binding,
-                        None => return Ok(Attempt::Elsewhere(RetryReason::NoSlot)),
+                        Ok(binding) => binding,
+                        Err(next) => {
+                            return Ok(
+                                next.map_or(Attempt::Elsewhere(RetryReason::NoSlot), Attempt::Move)
+                            );
+                        }
                     }
                 }
                 Reply::NoSlot | Reply::InUse => return Ok(guard.abandon(RetryReason::NoSlot)),

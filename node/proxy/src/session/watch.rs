@@ -245,6 +245,12 @@ impl Sessions {
                 name,
                 account,
             } => {
+                if let Some(account) = account
+                    .as_ref()
+                    .filter(|_| binding.is_some() && reason != EndReason::WorkerLost)
+                {
+                    self.0.turnover.count((region, account.version));
+                }
                 // Only the leader logs and counts it, so that each session has one line.
                 if let Some(Binding { worker, .. }) = binding
                     && group.leads()
@@ -301,6 +307,7 @@ impl Sessions {
     async fn reconcile(&self, region: RegionId, group: &Group<Directory>) {
         self.0.waiters.wake_all();
         self.0.used_up.forget_before(RECONCILE);
+        self.0.turnover.forget_unwatched();
 
         if group.connected() && self.0.visits.has(region) {
             self.recovered(region, group).await;

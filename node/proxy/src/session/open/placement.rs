@@ -49,7 +49,7 @@ pub(super) struct Site {
     pub(super) region: RegionId,
     pub(super) group: Group<Directory>,
     pub(super) version: Arc<Version>,
-    state: Arc<Directory>,
+    pub(super) state: Arc<Directory>,
     /// The position of its version in the order that was drawn by weights; 0 without weights.
     draw: usize,
     /// The position of its region in the open's order.
@@ -423,6 +423,15 @@ impl Sessions {
         } else {
             site.placement_without_ranking(best, trial)
         }))
+    }
+
+    /// A place in the queue of a site, if the open may still use that.
+    pub(super) fn place_in_queue(&self, request: &CallRequest, id: SiteId) -> Option<Placement> {
+        let sites = self.sites(request);
+        let site = sites
+            .iter()
+            .find(|site| site.id() == id && self.is_within_user_limit(request, site, 0))?;
+        Some(site.placement(true, None))
     }
 
     /// Whether a gRPC call has workers that may support HTTP/2.

@@ -3,7 +3,8 @@
 //! If a slot becomes free in another region, or in another version that the call may use, the opens at the front of the queue
 //! move there. While opens wait, they keep their node's ranking of the workers current in the directory.
 
-use super::placement::Site;
+use super::placement::{Site, SiteId};
+use super::turns::Turns;
 use super::{OpenGuard, RetryReason};
 use crate::admission::CallRequest;
 use crate::timeouts;
@@ -62,24 +63,26 @@ async fn catch_up(group: &Group<Directory>, within: Duration) -> bool {
 }
 
 impl OpenGuard<'_> {
-    /// Waits until the queue has bound this open. `None` if it has left the queue, because a slot is free elsewhere, its
-    /// version may no longer run in this region, or a failed worker needs a trial. The wait may extend the request's deadline.
+    /// Waits until the queue has bound this open. The inner error means that it has left the queue: for the one that the error names,
+    /// or because a slot is free elsewhere, its version may no longer run in this region, or a failed worker needs a trial. The wait
+    /// may extend the request's deadline.
     pub(super) async fn wait_in_queue(
         &mut self,
         request: &mut CallRequest,
         region: RegionId,
         version: VersionId,
-    ) -> Result<Option<Binding>, Fault> {
+    ) -> Result<Result<Binding, Option<SiteId>>, Fault> {
         let mut free_since = None;
         let mut first_since = None;
         let mut blocked_since = None;
         let mut caught_up = false;
+        let mut turns = Turns::default();
         let health = self.sessions.port().health.version(version);
         loop {
             let health_changed = health.changed.notified();
             let state = self.group.state();
             if let Some(binding) = state.session(self.id).and_then(|session| session.binding()) {
-                return Ok(Some(binding));
+                return Ok(Ok(binding));
             }
             match state.ended(self.id) {
                 None => {}
@@ -94,7 +97,7 @@ impl OpenGuard<'_> {
                 // Removed from the queue, because this node was declared lost.
                 Some(_) => {
                     self.abandon(RetryReason::NoSlot);
-                    return Ok(None);
+                    return Ok(Err(None));
                 }
             }
             let sites = self.sessions.sites(request);
@@ -114,7 +117,7 @@ impl OpenGuard<'_> {
                 passed_over,
                 trip,
                 groups,
-            } = self.elsewhere(&sites, version);
+            } = self.elsewhere(&sites);
             let free = free.min(MOVE_MAX);
             let lasts = |is: bool, since: &mut Option<Instant>| {
                 *since = is.then(|| since.unwrap_or_else(pontoon_net::clock::now));
@@ -149,9 +152,26 @@ impl OpenGuard<'_> {
                 state.is_blocked(version) && here.is_some_and(|site| site.free_slots() > 0);
             let passes = lasts(is_blocked, &mut blocked_since) >= BLOCKED_FOR
                 && self.sessions.0.rankings.is_due(&(region, version));
-            if is_next || is_other || must_leave || has_failed || is_trial || passes {
+            let faster = here
+                .filter(|here| !here.is_restarting_for_all())
+                .and_then(|here| {
+                    turns.faster_queue(
+                        &self.sessions.0.turnover,
+                        (self.id, request),
+                        here,
+                        self.others(&sites),
+                    )
+                });
+            if is_next
+                || is_other
+                || must_leave
+                || has_failed
+                || is_trial
+                || passes
+                || faster.is_some()
+            {
                 self.cancel(request, RetryReason::NoSlot).await?;
-                return Ok(None);
+                return Ok(Err(faster));
             }
             let nap = if state.is_among_first(self.id, FIRST) {
                 POLL_INTERVAL_FIRST
@@ -197,36 +217,39 @@ impl OpenGuard<'_> {
         }
     }
 
+    fn is_here(&self, site: &Site) -> bool {
+        site.group.id() == self.group.id() && site.version.id == self.version
+    }
+
+    /// The other sites that the open could use.
+    fn others<'a>(&self, sites: &'a [Site]) -> impl Iterator<Item = &'a Site> {
+        // The open has already passed the limits of its own version.
+        let is_allowed =
+            |version| version == self.version || self.sessions.0.limiter.has_capacity(version);
+        sites
+            .iter()
+            .filter(move |site| !self.is_here(site) && is_allowed(site.version.id))
+    }
+
     /// Finds free slots elsewhere that the open could use.
-    fn elsewhere(&self, sites: &[Site], version: VersionId) -> Elsewhere {
-        let limiter = &self.sessions.0.limiter;
+    fn elsewhere(&self, sites: &[Site]) -> Elsewhere {
         let mut found = Elsewhere::default();
-        let is_here =
-            |site: &Site| site.group.id() == self.group.id() && site.version.id == version;
         // An open ends at most one session.
         let may_recycle = !sites
             .iter()
-            .any(|site| is_here(site) && site.is_restarting_for_all());
-        for site in sites {
+            .any(|site| self.is_here(site) && site.is_restarting_for_all());
+        for site in self.others(sites) {
             let group = &site.group;
-            let other = site.version.id;
-
-            // The open has already passed the limits of its own version.
-            let is_allowed = || other == version || limiter.has_capacity(other);
-            if is_here(site) || !is_allowed() {
-                continue;
-            }
             let slots = if may_recycle {
                 site.free_slots() + site.recyclable_slots()
             } else {
                 site.unused_slots()
             } as usize;
             if slots > 0 {
-                let of = (site.region, other);
                 let leader = group.leader();
                 let trip = leader.and_then(|node| self.sessions.port().nodes.distance(node));
                 found.free += slots;
-                found.passed_over |= !self.sessions.0.used_up.within(of, PASSED_OVER);
+                found.passed_over |= !self.sessions.0.used_up.within(site.id(), PASSED_OVER);
                 found.trip = found.trip.max(trip.unwrap_or_default());
                 found.groups.push(group.clone());
             }
