@@ -13,6 +13,10 @@ pub const VERSION_ID: &str = "function-version-id";
 pub const ABSORB: &str = "x-nvcf-absorb";
 /// Set in the response to an absorbed call if the node has no quorum, so that it can't protect the session's slot.
 pub const NO_QUORUM: &str = "x-pontoon-no-quorum";
+/// The header of the absorbed calls with which `pontoon connect` keeps a session while its user makes no calls (C-ABS-4).
+pub const KEEPALIVE: &str = "x-pontoon-keepalive";
+/// Set in the response to an absorbed call if a token or `--session-key subject` selects the session, so that other clients share it.
+pub const SESSION_SHARED: &str = "x-pontoon-session-shared";
 /// The header that keeps a session's name, or [`ABSORB`], from excluding the stateless versions of a function.
 pub const SESSION_OPTIONAL: &str = "x-pontoon-session-optional";
 /// The header that requests a reconnect window.

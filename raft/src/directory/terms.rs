@@ -1,6 +1,6 @@
 //! The terms under which a worker keeps its sessions. They come with its attach, so the directory never reads the catalog.
 
-use super::command::{Command, Reply};
+use super::command::{Command, DrainReason, Reply};
 use super::{Directory, Session, Step};
 use pontoon_proto::id::WorkerId;
 use serde::{Deserialize, Serialize};
@@ -31,6 +31,15 @@ impl Directory {
     /// A worker's terms; `None` until a node attaches it in [`RESERVATION_FORMAT`](pontoon_proto::format::RESERVATION_FORMAT).
     pub fn terms(&self, id: WorkerId) -> Option<Terms> {
         self.access.terms.get(&id).copied()
+    }
+
+    /// Whether a worker's sidecar is stopping, and can't hand its sessions over.
+    pub fn is_stopping(&self, id: WorkerId) -> bool {
+        self.terms(id)
+            .is_some_and(|terms| terms.recycling != Recycling::Unknown)
+            && self
+                .worker(id)
+                .is_some_and(|worker| worker.draining.contains(&DrainReason::Sidecar))
     }
 
     /// The minimum reservation of a session's slot if no node reports how its client left.

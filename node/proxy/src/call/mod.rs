@@ -53,7 +53,7 @@ use in_flight::Registration;
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::{random, tasks};
 use pontoon_proto::fault::{Blame, Fault};
-use pontoon_proto::head::REASON;
+use pontoon_proto::head::{NO_QUORUM, REASON, SESSION_SHARED};
 use pontoon_proto::id::{RequestId, WorkerId};
 use prepare::Next;
 use rewrite::request_head::CredentialSource;
@@ -214,7 +214,9 @@ impl<J: SessionService> Call<'_, J> {
                 match next {
                     Ok(Next::Forward(prepared)) => break prepared,
                     Ok(Next::Again) => {}
-                    Ok(Next::Absorbed(session)) => return self.respond_absorbed(exchange, session),
+                    Ok(Next::Absorbed { session, is_shared }) => {
+                        return self.respond_absorbed(exchange, session, is_shared);
+                    }
                     Ok(Next::Local(step)) => {
                         if let Some(ending) = Box::pin(self.run_local(exchange, *step)).await {
                             return ending;
@@ -314,16 +316,25 @@ impl<J: SessionService> Call<'_, J> {
     }
 
     /// Responds to an absorbed call: 200 without a body, with the session's id and cookie.
-    fn respond_absorbed(&self, exchange: &mut Exchange, session: Option<RequestId>) -> Ending {
+    fn respond_absorbed(
+        &self,
+        exchange: &mut Exchange,
+        session: Option<RequestId>,
+        is_shared: bool,
+    ) -> Ending {
         let mut response = Response::new(Bytes::new());
         if let Some(id) = session {
             headers::for_client(response.headers_mut(), id, self.cookie(id));
         }
-        if !self.cx.catalog.is_connected() {
-            response.headers_mut().insert(
-                pontoon_proto::head::NO_QUORUM,
-                http::HeaderValue::from_static("true"),
-            );
+        for (name, is_set) in [
+            (NO_QUORUM, !self.cx.catalog.is_connected()),
+            (SESSION_SHARED, is_shared),
+        ] {
+            if is_set {
+                response
+                    .headers_mut()
+                    .insert(name, HeaderValue::from_static("true"));
+            }
         }
         self.respond(exchange, response)
     }

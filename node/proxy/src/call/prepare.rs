@@ -9,6 +9,7 @@ use super::local::probe;
 use super::rewrite::request_head;
 use super::rewrite::request_head::CredentialSource;
 use super::route::admit::{self, Terms};
+use super::route::keepalive::Keepalive;
 use super::route::listed;
 use super::route::locate::{Backend, CallError, Located, Lookup};
 use super::route::narrow::Narrowed;
@@ -36,7 +37,11 @@ use tokio::time::Instant;
 pub(super) enum Next<M: SessionHandle> {
     Forward(Box<Prepared<M>>),
     /// An absorbed call needs no worker. Its response names the session that it opened or found.
-    Absorbed(Option<RequestId>),
+    Absorbed {
+        session: Option<RequestId>,
+        /// Other clients of its caller get the same one.
+        is_shared: bool,
+    },
     Local(Box<LocalStep>),
     /// The call must be prepared again.
     Again,
@@ -120,7 +125,10 @@ impl<'a, J: SessionService> Call<'a, J> {
         };
         let absorbs = head.absorb && matches!(self.parts.method, Method::POST | Method::DELETE);
         let is_stateless = lookup.choose_stateless(&self.parts.headers);
-        if absorbs && (is_stateless || matches!(head.session, Wanted::Named(_))) {
+        let keepalive = absorbs.then(|| Keepalive::of(self.parts)).flatten();
+        if absorbs && (is_stateless || matches!(head.session, Wanted::Named(_)))
+            || keepalive.is_some_and(|kind| kind != Keepalive::Open)
+        {
             // It needs no slot, so it is no call of its function.
             self.log.admitted_at = None;
         }
@@ -139,9 +147,13 @@ impl<'a, J: SessionService> Call<'a, J> {
             }
             (true, false) => self.assign(&lookup.request).await.map_err(CallError::from),
             (false, true) => {
-                let absorbed = Box::pin(lookup.absorb(&self.parts.method)).await;
+                let absorbed = match keepalive {
+                    Some(keepalive) => Box::pin(lookup.keep_alive(keepalive)).await,
+                    None => Box::pin(lookup.absorb(&self.parts.method)).await,
+                };
+                let is_shared = wanted::is_selected_by_credential(&caller, &terms);
                 return absorbed
-                    .map(Next::Absorbed)
+                    .map(|session| Next::Absorbed { session, is_shared })
                     .or_else(|error| self.after_lookup_error(error, &lookup));
             }
             (false, false) => lookup.locate().await,

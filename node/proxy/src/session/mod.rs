@@ -215,6 +215,15 @@ impl SessionService for Sessions {
         })
     }
 
+    fn delays_stop(&self, id: RequestId) -> bool {
+        let group = id.region().and_then(|region| self.0.cluster.region(region));
+        group.is_some_and(|group| {
+            let state = group.state();
+            crate::port::binding(&state, id)
+                .is_some_and(|binding| state.is_stopping(binding.worker))
+        })
+    }
+
     fn rejected(&self, id: RequestId, client: IpAddr, fault: Fault) {
         self.port().history.refused(id, client, fault);
     }

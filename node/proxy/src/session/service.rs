@@ -122,6 +122,9 @@ pub trait SessionService: Send + Sync + 'static {
     /// The relation between a request and a session, by the local replica.
     fn relation(&self, id: RequestId, request: &CallRequest) -> Relation;
 
+    /// Whether a session's sidecar waits for its end in order to exit, by the local replica.
+    fn delays_stop(&self, id: RequestId) -> bool;
+
     /// Records a rejected call that named this session or belonged to it.
     fn rejected(&self, id: RequestId, client: IpAddr, fault: Fault);
 }

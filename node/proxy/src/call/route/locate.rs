@@ -190,7 +190,7 @@ impl<J: SessionService> Lookup<'_, J> {
     }
 
     /// The error for a call that names only sessions that were not found, once no node admits a resume of them (C-RSM-10).
-    async fn not_found(&self, ids: &[RequestId], clear_cookie: bool) -> CallError {
+    pub(super) async fn not_found(&self, ids: &[RequestId], clear_cookie: bool) -> CallError {
         let confirm = |&id| self.cx.sessions.confirm_end(id, &self.request);
         join_all(ids.iter().map(confirm)).await;
         CallError {

@@ -4,6 +4,7 @@
 //! For OpenAI's API, the request's [`content`] [`narrow`]s them to the workers that have [`listed`] its model, or to the [`holder`]
 //! of its stored object, and its [`prompt`] identifies its conversation. A [`survey`] asks the workers for their current lists.
 //! [`wanted`] decides which session is meant, and [`locate`] finds or opens it, unless the call is [`stateless`].
+//! A [`keepalive`] keeps it for a client that makes no calls.
 
 pub(super) mod admit;
 pub(super) mod allow;
@@ -18,6 +19,7 @@ pub(super) mod holder;
 pub(super) mod host;
 mod inactive;
 pub(super) mod interface;
+pub(super) mod keepalive;
 pub(super) mod listed;
 pub(super) mod locate;
 pub(super) mod management;

@@ -52,8 +52,7 @@ pub(crate) fn choose(
             head.session = Wanted::Any;
         }
     }
-    let by_subject = |one: &Interface| one.session_key == Some(SessionKey::Subject);
-    let is_personal = terms.interfaces.all(by_subject);
+    let is_personal = is_personal(terms);
     // The names of private sessions are scoped by owner. No client can send this name, because of its final space.
     let personal = |head: &mut Head<'_>| {
         let subject = caller.subject();
@@ -91,6 +90,17 @@ pub(crate) fn choose(
     };
     head.session = Wanted::Named(id);
     Ok(None)
+}
+
+fn is_personal(terms: &Terms) -> bool {
+    terms
+        .interfaces
+        .all(|one| one.session_key == Some(SessionKey::Subject))
+}
+
+/// Whether the caller's credential selects a session, which its other clients then share.
+pub(crate) fn is_selected_by_credential(caller: &Caller, terms: &Terms) -> bool {
+    caller.granted_session().is_some() || is_personal(terms)
 }
 
 /// When the call ends its session. `head` has been through [`choose`].

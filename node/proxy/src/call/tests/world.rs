@@ -234,6 +234,10 @@ impl SessionService for Fake {
         None
     }
 
+    fn delays_stop(&self, _: RequestId) -> bool {
+        false
+    }
+
     fn relation(&self, id: RequestId, request: &CallRequest) -> Relation {
         let records = self.0.records.lock().unwrap();
         match records

@@ -1,0 +1,77 @@
+//! Handles the absorbed calls with which `pontoon connect` checks its options, and opens and keeps its session (C-ABS-4).
+
+use super::locate::{CallError, Lookup};
+use crate::session::SessionService;
+use http::{Method, request};
+use pontoon_proto::head::{Head, KEEPALIVE, Wanted};
+use pontoon_proto::id::RequestId;
+use std::time::Duration;
+
+/// The purpose of a keepalive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Keepalive {
+    /// It has no time to wait, so it only checks the credential and the function.
+    Check,
+    Open,
+    /// It has this id. A token may select another session.
+    Resume(RequestId),
+}
+
+impl Keepalive {
+    /// Reads an absorbed call; `None` if it is no keepalive.
+    pub(crate) fn of(request: &request::Parts) -> Option<Self> {
+        if request.method != Method::POST || !request.headers.contains_key(KEEPALIVE) {
+            return None;
+        }
+        let head = Head::read(&request.headers);
+        Some(match (head.session, head.timeout) {
+            (Wanted::Named(id), _) => Self::Resume(id),
+            (_, Some(Duration::ZERO)) => Self::Check,
+            _ => Self::Open,
+        })
+    }
+}
+
+impl<J: SessionService> Lookup<'_, J> {
+    /// Returns the session that it has opened or found.
+    pub(crate) async fn keep_alive(
+        &mut self,
+        keepalive: Keepalive,
+    ) -> Result<Option<RequestId>, CallError> {
+        let request = &mut self.request;
+        let own = request
+            .versions
+            .iter()
+            .map(|version| Duration::from_millis(version.policy.window_ms))
+            .max();
+        request.window = request
+            .window
+            .map(|window| window.max(own.unwrap_or_default()));
+
+        let id = match (keepalive, self.head.session) {
+            (_, Wanted::Named(id)) => id,
+            (Keepalive::Check, _) => return Ok(None),
+            (Keepalive::Resume(id), _) if self.has_name(id).await? => id,
+            (Keepalive::Resume(id), _) => return Err(self.not_found(&[id], false).await),
+            (Keepalive::Open, _) => return self.absorb(&Method::POST).await,
+        };
+        let exists = self.cx.sessions.delays_stop(id) && self.is_usable(id)
+            || self
+                .join(id)
+                .await
+                .map_err(|fault| CallError::of(id, fault))?
+                .is_some();
+        if exists {
+            Ok(Some(id))
+        } else {
+            Err(self.not_found(&[id], false).await)
+        }
+    }
+
+    /// Whether a session is the one with the name that the call's token grants.
+    async fn has_name(&self, id: RequestId) -> Result<bool, CallError> {
+        let sessions = &self.cx.sessions;
+        Ok(sessions.shared(&self.request) == Some(id)
+            || sessions.named(&self.request).await? == Some(id))
+    }
+}
