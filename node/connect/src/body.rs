@@ -1,11 +1,13 @@
 //! Bodies that end with an error unless they are complete, and a request body that can be sent again.
 
 use bytes::Bytes;
-use http::Version;
+use http::{HeaderMap, Version};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
+use percent_encoding::{CONTROLS, percent_encode};
+use pontoon_proto::fault::Code;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -27,6 +29,19 @@ pub(crate) fn whole(bytes: impl Into<Bytes>) -> AnyBody {
         .boxed_unsync()
 }
 
+/// The headers or trailers that end a gRPC call.
+pub(crate) fn grpc_status(code: Code, message: &[u8]) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    headers.insert("grpc-status", (code as u16).into());
+    if let Ok(message) = percent_encode(message, &const { CONTROLS.add(b'%') })
+        .to_string()
+        .try_into()
+    {
+        headers.insert("grpc-message", message);
+    }
+    headers
+}
+
 /// The HTTP/2 error that has caused an error of hyper.
 pub(crate) fn h2_cause(error: &hyper::Error) -> Option<&h2::Error> {
     std::iter::successors(std::error::Error::source(error), |error| error.source())
@@ -45,6 +60,8 @@ pub(crate) fn reset_of(error: &hyper::Error) -> Option<h2::Reason> {
 pub(crate) struct Strict {
     inner: Incoming,
     is_http2: bool,
+    is_grpc_response: bool,
+    has_ended: bool,
 }
 
 impl Strict {
@@ -52,6 +69,16 @@ impl Strict {
         Self {
             inner,
             is_http2: version == Version::HTTP_2,
+            is_grpc_response: false,
+            has_ended: false,
+        }
+    }
+
+    /// A gRPC response. If it loses its connection, it ends with the status that libraries report for that, and retry.
+    pub(crate) fn grpc(inner: Incoming) -> Self {
+        Self {
+            is_grpc_response: true,
+            ..Self::new(inner, Version::HTTP_2)
         }
     }
 }
@@ -61,13 +88,29 @@ impl Body for Strict {
     type Error = h2::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
-        let reason = match ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
-            Some(Ok(frame)) => return Poll::Ready(Some(Ok(frame))),
+        if self.has_ended {
+            return Poll::Ready(None);
+        }
+        let reset = match ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
+            Some(Ok(frame)) => {
+                self.has_ended = frame.is_trailers();
+                return Poll::Ready(Some(Ok(frame)));
+            }
             None if !self.is_http2 || self.inner.is_end_stream() => return Poll::Ready(None),
-            Some(Err(error)) => reset_of(&error).unwrap_or(h2::Reason::INTERNAL_ERROR),
-            None => h2::Reason::INTERNAL_ERROR,
+            Some(Err(error)) => reset_of(&error),
+            None => None,
         };
-        Poll::Ready(Some(Err(reason.into())))
+        if reset.is_none() && self.is_grpc_response {
+            self.has_ended = true;
+            let trailers = grpc_status(
+                Code::Unavailable,
+                b"pontoon connect: the connection to the node was lost",
+            );
+            return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
+        }
+        Poll::Ready(Some(Err(reset
+            .unwrap_or(h2::Reason::INTERNAL_ERROR)
+            .into())))
     }
 
     fn is_end_stream(&self) -> bool {

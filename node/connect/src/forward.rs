@@ -1,27 +1,28 @@
 //! Forwards one call in the session, and retries it at another node if it has certainly not run (C-LOC-2).
 
-use crate::body::{self, AnyBody, Replay, Strict};
+use crate::body::{AnyBody, Replay, Strict};
+use crate::failure::{Failure, is_message_of};
 use crate::guard::Guard;
-use crate::nodes::SendError;
-use crate::rewrite;
-use crate::session::{Failure, Session, is_message_of};
+use crate::nodes::{Node, SendError};
+use crate::rewrite::{self, Kind};
+use crate::session::{Client, Session};
 use futures::{StreamExt as _, stream};
-use http::header::{CACHE_CONTROL, RETRY_AFTER};
-use http::{Method, Request, Response, StatusCode, request};
+use http::header::{ACCESS_CONTROL_ALLOW_ORIGIN, CACHE_CONTROL, ORIGIN};
+use http::{HeaderMap, Method, Request, Response, StatusCode, Version, request};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::body::Incoming;
 use hyper::upgrade::{self, OnUpgrade};
 use hyper_util::rt::TokioIo;
 use pontoon_net::clock;
-use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::backoff::Backoff;
 use pontoon_proto::fault::Fault;
-use pontoon_proto::head::REQUEST_ID;
+use pontoon_proto::head::{Dialect, REQUEST_ID};
+use pontoon_proto::id::RequestId;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a call is retried, such as during the restart of an only node.
-const RETRY_FOR: Duration = Duration::from_secs(15);
+/// How long a call is retried: longer than the gaps in the network that a direct connection survives (C-LSN-4).
+const RETRY_FOR: Duration = Duration::from_secs(30);
 
 /// The errors after which a call has not run, and may succeed at another node.
 const RETRYABLE: [Fault; 3] = [
@@ -35,9 +36,21 @@ pub(crate) struct Proxy {
     pub(crate) guard: Guard,
 }
 
+/// A client's request, without its body.
+struct Call<'a> {
+    session: &'a Arc<Session>,
+    client: &'a Client,
+    head: request::Parts,
+    kind: Kind,
+    /// The origin under which the client knows `connect`.
+    origin: String,
+}
+
 /// The result of an attempt.
 enum Outcome {
     Final(Response<AnyBody>),
+    /// The connection to this node has switched protocols.
+    Switched(Response<AnyBody>, Arc<Node>),
     /// The call has not run. The client gets this error unless it is retried.
     NotRun(Response<AnyBody>),
     Reset(h2::Reason),
@@ -46,29 +59,42 @@ enum Outcome {
 impl Proxy {
     pub(crate) async fn forward(
         &self,
+        client: &Client,
         request: Request<Incoming>,
     ) -> Result<Response<AnyBody>, h2::Error> {
         let (mut head, body) = request.into_parts();
         let origin = match self.guard.check(&head) {
             Ok(origin) => origin,
-            Err(reason) => {
-                let message = format!("pontoon connect: {reason}");
-                return Ok(rewrite::error(
-                    &head.headers,
-                    StatusCode::FORBIDDEN,
-                    message.as_bytes(),
-                ));
-            }
+            Err(rejection) => return Ok(rejection.render(&head.headers)),
         };
-        let client = head.extensions.remove::<OnUpgrade>();
-        let accept = rewrite::request(&mut head);
+        let mut on_upgrade = head.extensions.remove::<OnUpgrade>();
+        let Some(kind) = rewrite::request(&mut head) else {
+            return Ok(
+                Failure::new(StatusCode::NOT_IMPLEMENTED, Fault::NotSupported.row().text)
+                    .render(&head.headers),
+            );
+        };
         let replay = Replay::new(Strict::new(body, head.version));
+        let call = Call {
+            session: &self.session,
+            client,
+            head,
+            kind,
+            origin,
+        };
+
         let mut deadline = None;
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
         let mut body = replay.attempt().unwrap_or_default();
         let mut response = loop {
-            let error = match self.attempt(&head, body, &origin).await {
+            let error = match call.attempt(body).await {
                 Outcome::Final(response) => break response,
+                Outcome::Switched(mut response, node) => {
+                    if let Some(client) = on_upgrade.take() {
+                        node.spawn(splice(client, upgrade::on(&mut response)));
+                    }
+                    break response;
+                }
                 Outcome::NotRun(error) => error,
                 Outcome::Reset(reason) => return Err(reason.into()),
             };
@@ -79,108 +105,139 @@ impl Proxy {
             }
             tokio::time::sleep(backoff.next_delay()).await;
         };
-        if let Some(client) =
-            client.filter(|_| head.method == Method::CONNECT && response.status().is_success())
-        {
-            tasks::spawn(
-                Kind::Worker,
-                "websocket",
-                splice(client, upgrade::on(&mut response)),
-            );
-            *response.body_mut() = body::whole("");
-            if let Some(accept) = accept {
-                rewrite::switch_protocols(&mut response, accept);
-            }
+        if kind == Kind::ExtendedConnect {
+            rewrite::extended_connect_response(&mut response);
         }
         Ok(response)
     }
+}
 
-    async fn attempt(&self, head: &request::Parts, body: AnyBody, origin: &str) -> Outcome {
-        let unreachable = |cause: String| {
-            let message = format!("pontoon connect: no node is reachable: {cause}");
-            Outcome::NotRun(rewrite::error(
-                &head.headers,
-                StatusCode::SERVICE_UNAVAILABLE,
-                message.as_bytes(),
-            ))
-        };
-        let (connection, id) = match self.session.locate().await {
+impl Call<'_> {
+    async fn attempt(&self, body: AnyBody) -> Outcome {
+        let (node, id) = match self.session.locate(self.client).await {
             Ok(found) => found,
-            Err(Failure::Unreachable(cause)) => return unreachable(cause),
-            Err(Failure::Rejected(rejection)) => {
-                let mut error = rewrite::error(&head.headers, rejection.status(), rejection.body());
-                error.headers_mut().extend(
-                    rejection
-                        .headers()
-                        .get(RETRY_AFTER)
-                        .map(|value| (RETRY_AFTER, value.clone())),
-                );
-                return if rejection.status() == StatusCode::SERVICE_UNAVAILABLE {
-                    Outcome::NotRun(error)
-                } else {
-                    Outcome::Final(error)
-                };
-            }
+            Err(failure) => return self.fail(failure),
         };
-        let remote = connection.url.origin();
-        let mut request = Request::from_parts(head.clone(), body);
-        rewrite::origins(request.headers_mut(), origin, &remote);
-        self.session.identify(request.headers_mut(), id.as_ref());
-        let mut response = match connection.send(request).await {
-            Ok(response) => {
-                response.map(|body| Strict::new(body, http::Version::HTTP_2).boxed_unsync())
-            }
-            Err(error) if error.is_unsent => return unreachable(error.cause),
+        let mut response = match self.send(&node, id, body).await {
+            Ok(response) => response,
+            Err(error) if error.is_unsent => return self.fail(Failure::unreachable(&error.cause)),
             Err(SendError {
                 reset: Some(reason),
                 ..
-            }) if head.version == http::Version::HTTP_2 => return Outcome::Reset(reason),
+            }) if self.head.version == Version::HTTP_2 => return Outcome::Reset(reason),
             Err(error) => {
                 let message = format!(
                     "{}: pontoon connect: {}",
                     Fault::WorkerLost.row().text,
                     error.cause
                 );
-                return Outcome::Final(rewrite::error(
-                    &head.headers,
-                    StatusCode::BAD_GATEWAY,
-                    message.as_bytes(),
-                ));
+                return self.fail(Failure::new(StatusCode::BAD_GATEWAY, message));
             }
         };
-        *response.version_mut() = head.version;
-        rewrite::origins(response.headers_mut(), &remote, origin);
-        if let Some(served) = response.headers().get(REQUEST_ID) {
-            self.session.follow(id.as_ref(), served);
+        if let Err(failure) = self
+            .follow_session(id, response.status(), response.headers())
+            .await
+        {
+            return self.fail(failure);
         }
-        // A worker's own "not found" has the session's id.
-        if let Some(id) = id.filter(|_| {
-            has_error(&response, Fault::SessionNotFound)
-                && !response.headers().contains_key(REQUEST_ID)
-        }) {
-            self.session.check_loss(&id).await;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            return Outcome::Switched(response, node);
         }
         if is_retryable(&mut response).await {
-            connection.retire();
+            node.retire();
             return Outcome::NotRun(response);
         }
         Outcome::Final(response)
     }
+
+    async fn send(
+        &self,
+        node: &Node,
+        id: Option<RequestId>,
+        body: AnyBody,
+    ) -> Result<Response<AnyBody>, SendError> {
+        let remote = node.origin();
+        let mut request = Request::from_parts(self.head.clone(), body);
+        rewrite::origins(request.headers_mut(), &self.origin, &remote);
+        self.session.identify_call(request.headers_mut(), id);
+        let response = match self.kind {
+            Kind::Call => node.send_call(request).await?,
+            Kind::Upgrade | Kind::ExtendedConnect => node.send_upgrade(request).await?,
+        };
+        let (mut head, body) = response.into_parts();
+        let is_grpc =
+            self.head.version == Version::HTTP_2 && Dialect::of(&head.headers) == Dialect::Grpc;
+        let body = if is_grpc {
+            Strict::grpc(body)
+        } else {
+            Strict::new(body, head.version)
+        };
+        head.version = self.head.version;
+        rewrite::origins(&mut head.headers, &remote, &self.origin);
+        Ok(Response::from_parts(head, body.boxed_unsync()))
+    }
+
+    /// Reports what a response shows about the session `sent`.
+    async fn follow_session(
+        &self,
+        sent: Option<RequestId>,
+        status: StatusCode,
+        headers: &HeaderMap,
+    ) -> Result<(), Failure> {
+        if let Some(served) = headers.get(REQUEST_ID) {
+            self.session.served(self.client, sent, served)?;
+        } else if let Some(sent) =
+            sent.filter(|_| has_error(status, headers, Fault::SessionNotFound))
+        {
+            // A worker's own "not found" has the session's id.
+            self.session.check_loss(self.client, sent).await;
+        }
+        if let Some(sent) = sent.filter(|id| status.is_success() && self.deletes(*id)) {
+            self.session.deleted(sent);
+        }
+        Ok(())
+    }
+
+    /// Whether the call is a `DELETE` with the application's session header, whose value begins with the session's id (C-APP-2).
+    fn deletes(&self, id: RequestId) -> bool {
+        self.head.method == Method::DELETE && {
+            let prefix = format!("{id}.");
+            self.head
+                .headers
+                .values()
+                .any(|value| value.as_bytes().starts_with(prefix.as_bytes()))
+        }
+    }
+
+    /// A call has not run after a 503.
+    fn fail(&self, failure: Failure) -> Outcome {
+        let may_retry = failure.status == StatusCode::SERVICE_UNAVAILABLE;
+        let mut response = failure.render(&self.head.headers);
+        // The guard has admitted this origin, and a desktop application could not read the error otherwise.
+        let origin = self.head.headers.get(ORIGIN).cloned();
+        response
+            .headers_mut()
+            .extend(origin.map(|origin| (ACCESS_CONTROL_ALLOW_ORIGIN, origin)));
+        if may_retry {
+            Outcome::NotRun(response)
+        } else {
+            Outcome::Final(response)
+        }
+    }
 }
 
 /// Whether a response has the HTTP or gRPC status of an error.
-fn has_error(response: &Response<AnyBody>, fault: Fault) -> bool {
+fn has_error(status: StatusCode, headers: &HeaderMap, fault: Fault) -> bool {
     let row = fault.row();
-    response.status() == row.http_status
-        || response
-            .headers()
+    status == row.http_status
+        || headers
             .get("grpc-status")
             .is_some_and(|code| *code == (row.code as u8).to_string())
 }
 
 /// Whether a response is one of [`RETRYABLE`]. A node sends such a message in one frame.
 async fn is_retryable(response: &mut Response<AnyBody>) -> bool {
-    if !has_error(response, Fault::Draining)
+    if !has_error(response.status(), response.headers(), Fault::Draining)
         || response
             .headers()
             .get(CACHE_CONTROL)
@@ -215,7 +272,7 @@ async fn is_retryable(response: &mut Response<AnyBody>) -> bool {
     is_match
 }
 
-/// Copies a WebSocket's bytes in both directions. If either side breaks, the other ends without a Close frame.
+/// Copies the bytes of an upgraded connection in both directions. If either side breaks, a WebSocket ends without a Close frame.
 async fn splice(client: OnUpgrade, node: OnUpgrade) {
     if let Ok((client, node)) = tokio::try_join!(client, node) {
         let _or_broken =

@@ -1,10 +1,74 @@
 //! Rejects the requests with which a web page, or any client, could misuse the lent credential (C-LOC-3). Pure.
 
+use crate::body::{self, AnyBody};
+use crate::failure::Failure;
 use http::header::{HOST, ORIGIN};
-use http::request;
 use http::uri::Authority;
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, request};
 use percent_encoding::percent_decode_str;
 use std::net::IpAddr;
+
+/// The origin schemes of desktop applications. No website can have one.
+const APPLICATION_SCHEMES: [&str; 4] = ["app", "tauri", "vscode-webview", "vscode-file"];
+
+/// The headers of the page for a [`Rejection::Navigation`]. The other site can neither frame it nor keep a handle on its window.
+const PAGE_HEADERS: [(&str, &str); 5] = [
+    ("content-type", "text/html; charset=utf-8"),
+    ("cache-control", "no-store"),
+    (
+        "content-security-policy",
+        "default-src 'none'; frame-ancestors 'none'",
+    ),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("x-frame-options", "DENY"),
+];
+
+/// The reason why a request is not forwarded.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Rejection {
+    Forbidden(&'static str),
+    /// Another site has sent the browser to this URL. Only the user's own click may request it.
+    Navigation(String),
+}
+
+impl Rejection {
+    /// `request` has the headers of the request.
+    pub(crate) fn render(self, request: &HeaderMap) -> Response<AnyBody> {
+        let url = match self {
+            Self::Forbidden(reason) => {
+                return Failure::new(StatusCode::FORBIDDEN, format!("pontoon connect: {reason}"))
+                    .render(request);
+            }
+            Self::Navigation(url) => escape(&url),
+        };
+        let page = format!(
+            "<!doctype html>\n<title>pontoon connect</title>\n\
+ <p>Another site has sent you here. If you trust this address, open it with your credential:\n\
+ <p><a href=\"{url}\">{url}</a>\n"
+        );
+        let mut response = Response::new(body::whole(page));
+        for (name, value) in PAGE_HEADERS {
+            response
+                .headers_mut()
+                .insert(name, HeaderValue::from_static(value));
+        }
+        response
+    }
+}
+
+/// Escapes text for HTML, also within double quotes.
+fn escape(text: &str) -> String {
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace('"', "&quot;")
+}
+
+fn is_application(origin: &str) -> bool {
+    origin
+        .split_once("://")
+        .is_some_and(|(scheme, _)| APPLICATION_SCHEMES.contains(&scheme))
+}
 
 pub(crate) struct Guard {
     /// The allowed names besides `localhost`. Any other might be a website's own, pointed at this machine (DNS rebinding).
@@ -14,8 +78,8 @@ pub(crate) struct Guard {
 }
 
 impl Guard {
-    /// Returns the request's own origin, or the reason for a rejection.
-    pub(crate) fn check(&self, request: &request::Parts) -> Result<String, &'static str> {
+    /// Returns the request's own origin.
+    pub(crate) fn check(&self, request: &request::Parts) -> Result<String, Rejection> {
         let values = |name| {
             request
                 .headers
@@ -31,13 +95,9 @@ impl Guard {
             .chain(values(HOST.as_str()));
         let host = hosts.next().unwrap_or("localhost");
         if !self.is_own(host) || hosts.any(|other| other != host) {
-            return Err("the request is for another host: call localhost, or use --allow-host");
-        }
-        let origin = format!("http://{host}");
-        if values(ORIGIN.as_str()).any(|other| !other.eq_ignore_ascii_case(&origin))
-            || values("sec-fetch-site").any(|site| !matches!(site, "same-origin" | "none"))
-        {
-            return Err("the request comes from another site's web page");
+            return Err(Rejection::Forbidden(
+                "the request is for another host: call localhost, or use --allow-host",
+            ));
         }
         // A proxy in front of the nodes may normalize the path.
         let path = percent_decode_str(request.uri.path()).decode_utf8_lossy();
@@ -45,9 +105,32 @@ impl Guard {
             .split(['/', '\\', ';'])
             .any(|segment| segment.eq_ignore_ascii_case(".pontoon"))
         {
-            return Err("the paths under /.pontoon/ are not forwarded");
+            return Err(Rejection::Forbidden(
+                "the paths under /.pontoon/ are not forwarded",
+            ));
         }
-        Ok(origin)
+
+        let origin = format!("http://{host}");
+        let is_application =
+            request.headers.contains_key(ORIGIN) && values(ORIGIN.as_str()).all(is_application);
+        let is_own = values(ORIGIN.as_str()).all(|other| other.eq_ignore_ascii_case(&origin))
+            && values("sec-fetch-site").all(|site| matches!(site, "same-origin" | "none"));
+        if is_own || is_application {
+            return Ok(origin);
+        }
+        if request.method == Method::GET
+            && values("sec-fetch-mode").eq(["navigate"])
+            && values("sec-fetch-dest").all(|dest| dest == "document")
+        {
+            let target = request
+                .uri
+                .path_and_query()
+                .map_or("/", |target| target.as_str());
+            return Err(Rejection::Navigation(origin + target));
+        }
+        Err(Rejection::Forbidden(
+            "the request comes from another site's web page",
+        ))
     }
 
     fn is_own(&self, authority: &str) -> bool {
@@ -103,6 +186,27 @@ mod tests {
             ("/", &[own, ("origin", "http://localhost:2")], false),
             ("/", &[own, ("origin", "null")], false),
             ("/", &[own, ("sec-fetch-site", "same-site")], false),
+            (
+                "/",
+                &[
+                    own,
+                    ("origin", "app://notes"),
+                    ("sec-fetch-site", "cross-site"),
+                ],
+                true,
+            ),
+            ("/", &[own, ("origin", "vscode-file://vscode-app")], true),
+            ("/", &[own, ("origin", "https://app://x")], false),
+            (
+                "/",
+                &[
+                    own,
+                    ("origin", "tauri://localhost"),
+                    ("origin", "https://evil.example"),
+                ],
+                false,
+            ),
+            ("/.pontoon/tokens", &[own, ("origin", "app://notes")], false),
             ("/.pontoon/tokens", &[own], false),
             ("//a/../%2Epontoon%2ftokens", &[own], false),
         ] {
@@ -119,5 +223,56 @@ mod tests {
                 "{target} {headers:?}"
             );
         }
+    }
+
+    #[test]
+    fn c_loc_3_navigation_from_another_site_gets_only_an_escaped_link() {
+        use futures::FutureExt as _;
+        use http_body_util::BodyExt as _;
+
+        let guard = Guard {
+            hosts: Vec::new(),
+            allows_any_address: false,
+        };
+        let check = |method, dest| {
+            let request = http::Request::builder()
+                .method(method)
+                .uri("//evil.example/\"?a&b")
+                .header("host", "localhost:1")
+                .header("sec-fetch-site", "cross-site")
+                .header("sec-fetch-mode", "navigate")
+                .header("sec-fetch-dest", dest);
+            guard
+                .check(&request.body(()).unwrap().into_parts().0)
+                .unwrap_err()
+                .render(&HeaderMap::new())
+        };
+        assert_eq!(
+            [
+                check("POST", "document").status(),
+                check("GET", "iframe").status()
+            ],
+            [403, 403]
+        );
+        let page = check("GET", "document");
+        assert_eq!(
+            (
+                page.status().as_u16(),
+                page.headers()["x-frame-options"].as_bytes()
+            ),
+            (200, &b"DENY"[..])
+        );
+        let text = page
+            .into_body()
+            .collect()
+            .now_or_never()
+            .unwrap()
+            .unwrap()
+            .to_bytes();
+        let text = String::from_utf8_lossy(&text);
+        assert!(
+            text.contains(r#"href="http://localhost:1//evil.example/&quot;?a&amp;b""#),
+            "{text}"
+        );
     }
 }

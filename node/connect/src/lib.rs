@@ -1,9 +1,11 @@
 //! `pontoon connect`: a local proxy that gives an unmodified client TLS, a credential, a function and one session.
 //!
 //! A request passes the [`guard`] against web pages. [`forward`] then [`rewrite`]s it, adds the [`session`], and sends it over the
-//! connection to one of the [`nodes`]. Its [`body`] is kept for a retry. [`options`] has the command line.
+//! connection to one of the [`nodes`]. Its [`body`] is kept for a retry, and a [`failure`] is rendered in its protocol.
+//! [`options`] has the command line.
 
 mod body;
+mod failure;
 mod forward;
 mod guard;
 mod nodes;
@@ -20,11 +22,12 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use nodes::Nodes;
 use pontoon_ctl::exit::{Code, CommandError};
+use pontoon_net::http1::REQUEST_HEADERS_MAX;
 use pontoon_net::http2::{HEADER_LIST_MAX, STREAM_WINDOW};
-use pontoon_net::shutdown::Signals;
+use pontoon_net::shutdown::{self, Signals};
 use pontoon_net::socket::{self, TcpListener};
 use pontoon_net::tasks::{self, Executor, Kind};
-use session::Session;
+use session::{Client, Session};
 use std::convert::Infallible;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -36,17 +39,21 @@ const STREAMS_MAX: u32 = 1_024;
 /// The pause after a failed accept, such as at the limit of open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Serves until a signal arrives, and then ends the session. `print` gets one line once clients may connect.
+/// Serves until a signal arrives, and then ends the session. `print` gets a line once clients may connect, and one for each session.
 ///
 /// # Errors
 ///
 /// If an option is invalid, or the first check of the URL, credential or function fails.
-pub async fn run(options: Options, print: impl FnOnce(&str)) -> Result<(), CommandError> {
+pub async fn run(
+    options: Options,
+    print: impl Fn(&str) + Send + Sync + 'static,
+) -> Result<(), CommandError> {
     let other = |error: std::io::Error| CommandError::new(Code::Other, error.to_string());
     let settings = options
         .settings()
         .map_err(|text| CommandError::new(Code::Usage, text))?;
     let mut signals = Signals::new().map_err(other)?;
+    let hangup = shutdown::hangup().map_err(other)?;
     let listener = socket::listen("--listen", &settings.listen.to_string())
         .await
         .map_err(other)?;
@@ -59,14 +66,14 @@ pub async fn run(options: Options, print: impl FnOnce(&str)) -> Result<(), Comma
     let session = Arc::new(Session::new(
         Nodes::new(settings.urls, settings.trust),
         settings.identity,
+        Box::new(print),
     ));
     let proxy = Arc::new(Proxy {
         session: session.clone(),
         guard: settings.guard,
     });
     let serve = async {
-        let state = session.start().await?;
-        print(&format!("Listening on {address}, {state}\n"));
+        session.start(address).await?;
         tokio::select! {
             never = session.keep() => match never {},
             never = accept(&listeners, &proxy) => match never {},
@@ -75,13 +82,14 @@ pub async fn run(options: Options, print: impl FnOnce(&str)) -> Result<(), Comma
     tokio::select! {
         biased;
         () = signals.recv() => {}
+        () = hangup => {}
         error = serve => return error,
     }
     drop(listeners);
     tokio::select! {
         biased;
         () = signals.recv() => {}
-        () = session.end() => {}
+        () = session.exit() => {}
     }
     Ok(())
 }
@@ -92,6 +100,8 @@ async fn accept(listeners: &[TcpListener], proxy: &Arc<Proxy>) -> Infallible {
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(None)
+        .max_headers(REQUEST_HEADERS_MAX)
+        .max_buf_size(HEADER_LIST_MAX as usize)
         .auto_date_header(false);
     server
         .http2()
@@ -116,9 +126,11 @@ async fn accept(listeners: &[TcpListener], proxy: &Arc<Proxy>) -> Infallible {
             .set_nodelay(true)
             .and_then(|()| socket::keep_alive(&stream));
         let proxy = proxy.clone();
+        let client = Arc::new(Client::default());
         let service = service_fn(move |request| {
             let proxy = proxy.clone();
-            async move { proxy.forward(request).await }
+            let client = client.clone();
+            async move { proxy.forward(&client, request).await }
         });
         let connection = server
             .serve_connection_with_upgrades(TokioIo::new(stream), service)

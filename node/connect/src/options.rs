@@ -23,10 +23,10 @@ pub struct Options {
     /// Name or id of the function [default: the key's only one, or that of each call's model]
     #[arg(long, value_name = "NAME")]
     pub function: Option<String>,
-    /// Join or create this named session, and leave it open at the exit [default: a new session, which ends at the exit]
+    /// Join or create this named session, and leave it open at the exit [default: the first call opens a session, which ends at the exit]
     #[arg(long, value_name = "NAME")]
     pub session: Option<String>,
-    /// How long the slot stays reserved while no node is reachable, up to the version's --window-max
+    /// How long the slot stays reserved while no node is reachable: at least the version's --window, and at most its --window-max
     #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u16).range(5..))]
     pub window: u16,
     /// File with the key, session token or JWT. It is read again every few seconds [default: the variable PONTOON_API_KEY]

@@ -1,4 +1,4 @@
-//! Rewrites a client's headers for the node and back, and renders errors in the client's protocol. Pure.
+//! Rewrites a client's headers for the node and back.
 
 use crate::body::{self, AnyBody};
 use base64::Engine as _;
@@ -6,23 +6,22 @@ use base64::prelude::BASE64_STANDARD;
 use http::header::{self, HeaderName};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Version, request};
 use hyper::ext::Protocol;
-use percent_encoding::{CONTROLS, percent_encode};
+use pontoon_net::random;
 use pontoon_proto::cookies;
-use pontoon_proto::fault::{Code, Fault};
 use pontoon_proto::head::{
-    ABSORB, Dialect, FUNCTION_ID, REQUEST_ID, SESSION_NAME, SESSION_OPTIONAL, VERSION_ID, WINDOW,
+    ABSORB, FUNCTION_ID, KEEPALIVE, REQUEST_ID, SESSION_NAME, SESSION_OPTIONAL, VERSION_ID, WINDOW,
 };
 use pontoon_proto::protocols::Protocols;
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 /// The client's headers that would select another function or session, or that apply only to its own connection.
-const REMOVED: [&str; 15] = [
+const REMOVED: [&str; 16] = [
     FUNCTION_ID,
     VERSION_ID,
     REQUEST_ID,
     SESSION_NAME,
     SESSION_OPTIONAL,
     ABSORB,
+    KEEPALIVE,
     WINDOW,
     "host",
     "expect",
@@ -34,24 +33,37 @@ const REMOVED: [&str; 15] = [
     "http2-settings",
 ];
 
-/// Removes the headers that the node must not get. An HTTP/1.1 WebSocket becomes an extended CONNECT (RFC 8441), and the result is
-/// its `sec-websocket-accept`.
-pub(crate) fn request(request: &mut request::Parts) -> Option<HeaderValue> {
+/// The kind of a client's request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Call,
+    /// An HTTP/1.1 request to switch protocols.
+    Upgrade,
+    /// A WebSocket over HTTP/2 (RFC 8441), which the node gets as an upgrade.
+    ExtendedConnect,
+}
+
+fn items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &[u8]> {
+    let values = headers.get_all(name).into_iter();
+    values
+        .flat_map(|value| value.as_bytes().split(|byte| *byte == b','))
+        .map(<[u8]>::trim_ascii)
+}
+
+/// Removes the headers that the node must not get. `None` for a `CONNECT` that is no WebSocket.
+pub(crate) fn request(request: &mut request::Parts) -> Option<Kind> {
     let headers = &mut request.headers;
-    let is_websocket = request.version == Version::HTTP_11
-        && request.method == Method::GET
-        && headers
-            .get(header::UPGRADE)
-            .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"));
-    let key = is_websocket
-        .then(|| headers.remove(header::SEC_WEBSOCKET_KEY))
-        .flatten();
-    let options = headers
-        .get_all(header::CONNECTION)
-        .iter()
-        .flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
-    let hop_by_hop =
-        Vec::from_iter(options.filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok()));
+    let hop_by_hop = Vec::from_iter(
+        items(headers, header::CONNECTION).filter_map(|name| HeaderName::from_bytes(name).ok()),
+    );
+    // The node itself would accept `h2c`, after which `connect` could no longer add the credential.
+    let offered = Vec::from_iter(
+        items(headers, header::UPGRADE).filter(|name| !name.eq_ignore_ascii_case(b"h2c")),
+    )
+    .join(&b", "[..]);
+    let is_upgrade = request.version == Version::HTTP_11
+        && hop_by_hop.contains(&header::UPGRADE)
+        && !offered.is_empty();
     for name in REMOVED.into_iter().chain(
         hop_by_hop
             .iter()
@@ -61,33 +73,75 @@ pub(crate) fn request(request: &mut request::Parts) -> Option<HeaderValue> {
         headers.remove(name);
     }
     cookies::drop_ours(headers);
-    let offered = Protocols::read(headers).forwarded(false);
-    match HeaderValue::try_from(offered)
+    let protocols = Protocols::read(headers).forwarded(false);
+    match HeaderValue::try_from(protocols)
         .ok()
         .filter(|value| !value.is_empty())
     {
         Some(value) => headers.insert(header::SEC_WEBSOCKET_PROTOCOL, value),
         None => headers.remove(header::SEC_WEBSOCKET_PROTOCOL),
     };
-    let hash = digest(
-        &SHA1_FOR_LEGACY_USE_ONLY,
-        &[key?.as_bytes(), b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"].concat(),
-    );
-    headers.remove(header::CONTENT_LENGTH);
-    request.method = Method::CONNECT;
-    request
-        .extensions
-        .insert(Protocol::from_static("websocket"));
-    HeaderValue::try_from(BASE64_STANDARD.encode(hash)).ok()
+
+    let (kind, protocol) = if request.method == Method::CONNECT {
+        request
+            .extensions
+            .remove::<Protocol>()
+            .filter(|protocol| protocol.as_str() == "websocket")?;
+        request.method = Method::GET;
+        headers.insert(
+            header::SEC_WEBSOCKET_KEY,
+            BASE64_STANDARD
+                .encode(random::bytes::<16>())
+                .try_into()
+                .ok()?,
+        );
+        headers
+            .entry(header::SEC_WEBSOCKET_VERSION)
+            .or_insert(13.into());
+        join_cookies(headers);
+        (Kind::ExtendedConnect, HeaderValue::from_static("websocket"))
+    } else if is_upgrade {
+        (Kind::Upgrade, offered.try_into().ok()?)
+    } else {
+        return Some(Kind::Call);
+    };
+    headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    headers.insert(header::UPGRADE, protocol);
+    Some(kind)
 }
 
-/// Turns the success of an extended CONNECT into that of an HTTP/1.1 WebSocket.
-pub(crate) fn switch_protocols(response: &mut Response<AnyBody>, accept: HeaderValue) {
-    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let headers = response.headers_mut();
-    headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
-    headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
-    headers.insert(header::SEC_WEBSOCKET_ACCEPT, accept);
+/// HTTP/1.1 has only one `cookie` line (RFC 9113 8.2.3).
+fn join_cookies(headers: &mut HeaderMap) {
+    let all = Vec::from_iter(
+        headers
+            .get_all(header::COOKIE)
+            .iter()
+            .map(HeaderValue::as_bytes),
+    )
+    .join(&b"; "[..]);
+    if let Some(all) = HeaderValue::try_from(all)
+        .ok()
+        .filter(|all| !all.is_empty())
+    {
+        headers.insert(header::COOKIE, all);
+    }
+}
+
+/// Turns the response to an upgrade into that to an extended CONNECT, for which any success means a WebSocket.
+pub(crate) fn extended_connect_response(response: &mut Response<AnyBody>) {
+    for name in [
+        header::CONNECTION,
+        header::UPGRADE,
+        header::SEC_WEBSOCKET_ACCEPT,
+    ] {
+        response.headers_mut().remove(name);
+    }
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        *response.status_mut() = StatusCode::OK;
+        *response.body_mut() = body::whole("");
+    } else if response.status().is_success() {
+        *response.status_mut() = StatusCode::BAD_GATEWAY;
+    }
 }
 
 /// Replaces one origin with another in the headers that have URLs, because servers compare them with their host.
@@ -102,40 +156,4 @@ pub(crate) fn origins(headers: &mut HeaderMap, from: &str, to: &str) {
             headers.insert(name, value);
         }
     }
-}
-
-/// Renders an error as a node would. `request` has the headers of the call.
-pub(crate) fn error(request: &HeaderMap, status: StatusCode, message: &[u8]) -> Response<AnyBody> {
-    if Dialect::of(request) == Dialect::Plain {
-        let mut response = Response::new(body::whole(message.to_vec()));
-        *response.status_mut() = status;
-        let kind = if message.starts_with(b"{") {
-            "application/json"
-        } else {
-            "text/plain"
-        };
-        response
-            .headers_mut()
-            .insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-        return response;
-    }
-    let mut rows = Fault::ALL.into_iter().map(Fault::row);
-    let code = rows
-        .find(|row| row.http_status == status.as_u16())
-        .map_or(Code::Unavailable, |row| row.code);
-    let message = percent_encode(message, &const { CONTROLS.add(b'%') }).to_string();
-    let mut response = Response::new(body::whole(""));
-    let headers = response.headers_mut();
-    headers.extend(
-        request
-            .get(header::CONTENT_TYPE)
-            .map(|kind| (header::CONTENT_TYPE, kind.clone())),
-    );
-    headers.insert("grpc-status", (code as u16).into());
-    headers.extend(
-        HeaderValue::try_from(message)
-            .ok()
-            .map(|value| (HeaderName::from_static("grpc-message"), value)),
-    );
-    response
 }

@@ -1,4 +1,4 @@
-//! Sends one HTTP/1.1 request over a connection of its own.
+//! Sends one HTTP/1.1 request over a connection of its own, and has the limits of proxied HTTP/1.1.
 
 use bytes::Bytes;
 use http::{Request, Response};
@@ -6,6 +6,12 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_util::rt::TokioIo;
 use std::io;
 use tokio::io::{AsyncRead, AsyncWrite};
+
+/// The maximum number of header lines in a client's request; more get a 431. Each costs 32 bytes while the headers are parsed.
+pub const REQUEST_HEADERS_MAX: usize = 512;
+
+/// The same for a worker's response. A page may set hundreds of cookies.
+pub const RESPONSE_HEADERS_MAX: usize = 1024;
 
 /// How much of a response is read.
 #[derive(Clone, Copy, Debug)]

@@ -47,6 +47,25 @@ impl Signals {
     }
 }
 
+/// Installs a handler for SIGHUP, and returns a future that waits for it. A process that may be ignoring SIGHUP keeps doing so.
+///
+/// # Errors
+///
+/// If the operating system rejects the handler.
+pub fn hangup() -> io::Result<impl Future<Output = ()>> {
+    let is_handled =
+        !pontoon_host::is_simulated() && crate::platform::ignores_hangup() == Some(false);
+    let hangups = is_handled
+        .then(|| signal(SignalKind::hangup()))
+        .transpose()?;
+    Ok(async move {
+        match hangups {
+            Some(mut hangups) => hangups.recv().await.unwrap_or_default(),
+            None => std::future::pending().await,
+        }
+    })
+}
+
 /// Sends SIGTERM to a simulated host.
 pub fn terminate(host: &Host) {
     host.enter(|| SIMULATED.with(|pending| pending.notify_one()));

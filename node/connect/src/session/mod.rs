@@ -1,241 +1,247 @@
-//! The session that all calls share, which absorbed calls open (C-LOC-1, C-ABS). [`start`] opens the first, and [`keep`] resumes
-//! and ends it.
+//! The session that all calls share. Its [`machine`] decides, and this file carries the decisions out with absorbed [`requests`].
+//! [`start`] checks the options, and [`keep`] resumes the session.
 
 mod keep;
+mod machine;
+mod requests;
 mod start;
 
-use crate::body;
-use crate::nodes::{Connection, Nodes};
+use crate::failure::Failure;
+use crate::nodes::{Node, Nodes};
 use crate::options::Identity;
-use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
-use http_body_util::{BodyExt as _, Limited};
+use http::{HeaderMap, HeaderValue};
+use machine::{Action, CallId, Event, Found, Machine};
 use parking_lot::Mutex;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_net::{clock, random};
-use pontoon_proto::fault::Fault;
-use pontoon_proto::head::{
-    ABSORB, CREDENTIAL, FUNCTION_ID, REQUEST_ID, SESSION_NAME, SESSION_OPTIONAL, TIMEOUT, WINDOW,
-};
+use pontoon_proto::head::{SESSION_NAME, SESSION_OPTIONAL};
+use pontoon_proto::id::RequestId;
+use requests::{Absorbed, expect_found, session_of};
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use tokio::time::Instant;
+use std::time::Duration;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::sleep;
+use tokio_util::task::TaskTracker;
 
-/// How long the start, and each resume, waits for a worker, as a `grpc-timeout`.
-const BRIEF_WAIT: HeaderValue = HeaderValue::from_static("2S");
+/// The timeout for ending the session.
+const END_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The maximum size of the node's own responses.
-const RESPONSE_MAX: usize = 8 << 20;
+/// The delay of [`Action::OpenAgain`].
+const REOPEN_DELAY: Duration = Duration::from_millis(50);
 
-enum State {
-    /// The next call opens a session.
-    Closed,
-    /// `confirmed` is the time of the last successful resume, and `by` its credential.
-    Open {
-        id: HeaderValue,
-        confirmed: Instant,
-        by: HeaderValue,
-    },
-    /// The next call gets that error.
-    Lost,
-    /// Stateless versions ignore this name. If the function gets a version with sessions, it names the session to keep.
-    Stateless(HeaderValue),
-    Exiting,
-}
+/// Prints a line for the user.
+pub(crate) type Print = Box<dyn Fn(&str) + Send + Sync>;
 
-/// The reason why a call was not sent.
-#[derive(Clone)]
-pub(crate) enum Failure {
-    Unreachable(String),
-    /// A node has rejected the open of its session, or the session is lost.
-    Rejected(Arc<Response<Bytes>>),
-}
+type Admission = Result<Option<RequestId>, Failure>;
+
+/// A local connection, with the session that it last used.
+#[derive(Default)]
+pub(crate) struct Client(Mutex<Option<RequestId>>);
 
 pub(crate) struct Session {
     nodes: Nodes,
     identity: Identity,
+    /// Stateless versions ignore this name. If the function gets a version with sessions, it gives all calls the same one.
+    optional_name: HeaderValue,
+    print: Print,
     state: Mutex<State>,
-    /// Held during an open. It has the last failure, which the calls that waited for it share.
-    opening: Arc<tokio::sync::Mutex<Option<(Instant, Failure)>>>,
+    /// Starts the next resume immediately.
+    resume_now: Notify,
+    ends: TaskTracker,
 }
 
-/// Whether the message of a node's error, as text or JSON, is that of `fault`.
-pub(crate) fn is_message_of(message: &[u8], fault: Fault) -> bool {
-    let json = String::from_utf8_lossy(message);
-    let text = fault.row().text;
-    message.starts_with(text.as_bytes())
-        || json.starts_with(r#"{"error":"#) && json.contains(&format!(r#""message":"{text}"#))
+struct State {
+    machine: Machine,
+    waiting: BTreeMap<CallId, oneshot::Sender<Admission>>,
+    last_call: CallId,
+}
+
+/// Tells the machine if a call is dropped while it waits.
+struct Waiting<'a>(&'a Arc<Session>, CallId);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        let was_waiting = self.0.state.lock().waiting.remove(&self.1).is_some();
+        if was_waiting {
+            self.0.step(Event::Cancelled(self.1));
+        }
+    }
 }
 
 impl Session {
-    pub(crate) fn new(nodes: Nodes, identity: Identity) -> Self {
+    pub(crate) fn new(nodes: Nodes, identity: Identity, print: Print) -> Self {
+        let machine = Machine::new(Duration::from_secs(identity.window.into()));
         Self {
             nodes,
+            optional_name: identity
+                .session_name
+                .clone()
+                .unwrap_or_else(|| u64::from_le_bytes(random::bytes()).into()),
             identity,
-            state: Mutex::new(State::Closed),
-            opening: Arc::default(),
+            print,
+            state: Mutex::new(State {
+                machine,
+                waiting: BTreeMap::new(),
+                last_call: 0,
+            }),
+            resume_now: Notify::new(),
+            ends: TaskTracker::new(),
         }
     }
 
-    /// Adds the credential, the function and a session's id.
-    pub(crate) fn identify(&self, headers: &mut HeaderMap, id: Option<&HeaderValue>) {
-        headers.insert(CREDENTIAL, self.credential());
-        let name = match &*self.state.lock() {
-            State::Stateless(name) => {
-                headers.insert(SESSION_OPTIONAL, HeaderValue::from_static("true"));
-                Some(name.clone())
-            }
-            _ => None,
-        };
-        let window = name.as_ref().map(|_| self.identity.window.into());
-        for (header, value) in [
-            (WINDOW, window.as_ref()),
-            (FUNCTION_ID, self.identity.function.as_ref()),
-            (REQUEST_ID, id),
-            (SESSION_NAME, name.as_ref()),
-        ] {
-            value.map(|value| headers.insert(header, value.clone()));
-        }
-    }
-
-    /// The connection for a call, and its session's id if it needs one. Opens the session if there is none.
+    /// The node for a call, and its session if it needs one. Opens the session if there is none.
     pub(crate) async fn locate(
         self: &Arc<Self>,
-    ) -> Result<(Arc<Connection>, Option<HeaderValue>), Failure> {
-        let id = match self.known() {
-            Some(id) => id,
-            None => self.open_for_call().await,
-        }?;
+        client: &Client,
+    ) -> Result<(Arc<Node>, Option<RequestId>), Failure> {
+        let (sender, admission) = oneshot::channel();
+        let waiting = {
+            let state = &mut *self.state.lock();
+            state.last_call += 1;
+            state.waiting.insert(state.last_call, sender);
+            Waiting(self, state.last_call)
+        };
+        let used = *client.0.lock();
+        self.step(Event::Call(waiting.1, used));
+        let admission = admission
+            .await
+            .unwrap_or_else(|_| Err(Failure::unreachable("it is exiting")));
+        *client.0.lock() = admission.as_ref().ok().copied().flatten();
+        let id = admission?;
         Ok((
             self.nodes
-                .connection()
+                .current()
                 .await
-                .map_err(Failure::Unreachable)?,
+                .map_err(|cause| Failure::unreachable(&cause))?,
             id,
         ))
     }
 
-    /// What a call gets; `None` if it must open a session.
-    fn known(&self) -> Option<Result<Option<HeaderValue>, Failure>> {
-        let mut state = self.state.lock();
-        match &*state {
-            State::Open { id, .. } => Some(Ok(Some(id.clone()))),
-            State::Stateless(_) => Some(Ok(None)),
-            State::Exiting => Some(Err(Failure::Unreachable("it is exiting".to_owned()))),
-            State::Closed => None,
-            State::Lost => {
-                *state = State::Closed;
-                let mut error = Response::new(Fault::SessionNotFound.row().text.into());
-                *error.status_mut() = StatusCode::NOT_FOUND;
-                Some(Err(Failure::Rejected(error.into())))
+    /// Adds the credential, the function and the session to a client's call.
+    pub(crate) fn identify_call(&self, headers: &mut HeaderMap, id: Option<RequestId>) {
+        self.identify(headers, id);
+        if id.is_none() {
+            headers.insert(SESSION_NAME, self.optional_name.clone());
+            headers.insert(SESSION_OPTIONAL, HeaderValue::from_static("true"));
+        }
+    }
+
+    /// A call for the session `sent` has a response with this request id. Fails if that has replaced its session.
+    pub(crate) fn served(
+        self: &Arc<Self>,
+        client: &Client,
+        sent: Option<RequestId>,
+        served: &HeaderValue,
+    ) -> Result<(), Failure> {
+        let Some(id) = session_of(served).filter(|id| Some(*id) != sent) else {
+            return Ok(());
+        };
+        let is_shared = sent.is_some() || self.identity.session_name.is_some();
+        self.step(Event::Served {
+            sent,
+            served: Found {
+                id,
+                is_shared,
+                by: self.credential(),
+            },
+        });
+        *client.0.lock() = Some(id);
+        sent.map_or(Ok(()), |_| Err(Failure::session_lost()))
+    }
+
+    /// A call has received an error that may mean the loss of its session. If so, that error reports it.
+    pub(crate) async fn check_loss(self: &Arc<Self>, client: &Client, id: RequestId) {
+        if self.current() == Some(id) {
+            let _or_unknown = self.resume(id).await;
+        }
+        self.step(Event::LossReported(id));
+        if self.state.lock().machine.is_lost(id) {
+            client.0.lock().take_if(|used| *used == id);
+        }
+    }
+
+    pub(crate) fn deleted(self: &Arc<Self>, id: RequestId) {
+        self.step(Event::Deleted(id));
+    }
+
+    /// Ends the session, unless other clients may share it.
+    pub(crate) async fn exit(self: &Arc<Self>) {
+        self.step(Event::Exit);
+        self.ends.close();
+        self.ends.wait().await;
+    }
+
+    fn current(&self) -> Option<RequestId> {
+        self.state.lock().machine.session()
+    }
+
+    fn step(self: &Arc<Self>, event: Event) {
+        let actions = self.state.lock().machine.step(event, clock::now());
+        for action in actions {
+            match action {
+                Action::Admit(call, admission) => {
+                    let sender = self.state.lock().waiting.remove(&call);
+                    let _or_cancelled = sender.map(|sender| sender.send(admission));
+                }
+                Action::Open => drop(tasks::spawn(
+                    Kind::Worker,
+                    "open",
+                    self.clone().open(Duration::ZERO),
+                )),
+                Action::OpenAgain => drop(tasks::spawn(
+                    Kind::Worker,
+                    "open",
+                    self.clone().open(REOPEN_DELAY),
+                )),
+                Action::Announce(id) => {
+                    (self.print)(&format!("In session {id}\n"));
+                    self.resume_now.notify_one();
+                }
+                Action::Lose(id, gap) => keep::log_loss(id, gap),
+                Action::End(id) => drop(tasks::spawn(
+                    Kind::Worker,
+                    "end",
+                    self.ends.track_future(self.clone().end(id)),
+                )),
             }
         }
     }
 
-    async fn open_for_call(self: &Arc<Self>) -> Result<Option<HeaderValue>, Failure> {
-        let arrived = clock::now();
-        let mut last = self.opening.clone().lock_owned().await;
-        let shared = last.clone().filter(|(at, _)| *at > arrived);
-        if let Some(result) = self.known().or(shared.map(|(_, failure)| Err(failure))) {
-            return result;
+    async fn open(self: Arc<Self>, delay: Duration) {
+        if !delay.is_zero() {
+            sleep(delay).await;
         }
-        let session = self.clone();
-        // The open outlasts a call that is cancelled, or its session would hold a slot that no call can use.
-        let open = tasks::spawn(Kind::Worker, "open", async move {
-            let failure = session
-                .open(None)
-                .await
-                .map_or_else(Failure::Unreachable, |response| {
-                    Failure::Rejected(response.into())
-                });
-            session
-                .known()
-                .unwrap_or_else(|| Err(last.insert((clock::now(), failure)).1.clone()))
-        });
-        open.await
-            .unwrap_or_else(|error| Err(Failure::Unreachable(error.to_string())))
-    }
-
-    /// Tries to open the session, and updates the state.
-    async fn open(&self, wait: Option<HeaderValue>) -> Result<Response<Bytes>, String> {
-        let response = self.request(Method::POST, "/", None, wait).await?;
-        let is = |fault| is_message_of(response.body(), fault);
-        *self.state.lock() = match response.headers().get(REQUEST_ID) {
-            Some(id) if response.status() == StatusCode::OK => self.opened(id),
-            // Only stateless versions are routed by model.
-            _ if is(Fault::NoSessions) || is(Fault::NoFunctionId) => State::Stateless(self.name()),
-            _ => return Ok(response),
+        let by = self.credential();
+        let result = match self.request(Absorbed::Open).await {
+            Ok(response) if requests::is_stateless(&response) => Ok(None),
+            Ok(response) => self
+                .found(&response, by)
+                .map(Some)
+                .ok_or_else(|| Failure::of(&response)),
+            Err(cause) => Err(Failure::unreachable(&cause)),
         };
-        Ok(response)
+        self.step(Event::Opened(result));
     }
 
-    fn opened(&self, id: &HeaderValue) -> State {
-        State::Open {
-            id: id.clone(),
-            confirmed: clock::now(),
-            by: self.credential(),
-        }
-    }
-
-    fn credential(&self) -> HeaderValue {
-        self.identity.credential.lock().clone()
-    }
-
-    /// The configured session name, or else a random one.
-    fn name(&self) -> HeaderValue {
-        let configured = self.identity.session_name.clone();
-        configured.unwrap_or_else(|| u64::from_le_bytes(random::bytes()).into())
-    }
-
-    /// Sends a request that the node handles itself.
-    async fn request(
-        &self,
-        method: Method,
-        path: &'static str,
-        id: Option<&HeaderValue>,
-        wait: Option<HeaderValue>,
-    ) -> Result<Response<Bytes>, String> {
-        let connection = self.nodes.connection().await?;
-        let response = self.request_at(&connection, method, path, id, wait).await?;
-        if response.status() == StatusCode::SERVICE_UNAVAILABLE {
-            connection.retire();
-        }
-        Ok(response)
-    }
-
-    async fn request_at(
-        &self,
-        connection: &Connection,
-        method: Method,
-        path: &'static str,
-        id: Option<&HeaderValue>,
-        wait: Option<HeaderValue>,
-    ) -> Result<Response<Bytes>, String> {
-        let mut request = Request::new(body::whole(""));
-        let headers = request.headers_mut();
-        self.identify(headers, id);
-        let name = self.identity.session_name.clone().filter(|_| id.is_none());
-        let yes = || HeaderValue::from_static("true");
-        for (header, value) in [
-            (ABSORB, Some(yes())),
-            ("content-length", (method == Method::POST).then(|| 0.into())),
-            (SESSION_OPTIONAL, name.is_none().then(yes)),
-            (SESSION_NAME, name),
-            (TIMEOUT, wait),
-            (WINDOW, Some(self.identity.window.into())),
-        ] {
-            value.map(|value| headers.insert(header, value));
-        }
-        *request.method_mut() = method;
-        *request.uri_mut() = Uri::from_static(path);
-        let (head, body) = connection
-            .send(request)
+    async fn end(self: Arc<Self>, id: RequestId) {
+        let delete = async || expect_found(&self.request(Absorbed::End(id)).await?);
+        // The first node may have failed meanwhile.
+        let twice = async {
+            if delete().await.is_ok() {
+                Ok(true)
+            } else {
+                delete().await
+            }
+        };
+        if let Err(cause) = clock::within(END_TIMEOUT, twice)
             .await
-            .map_err(|error| error.cause)?
-            .into_parts();
-        let body = Limited::new(body, RESPONSE_MAX)
-            .collect()
-            .await
-            .map_err(|error| error.to_string())?;
-        Ok(Response::from_parts(head, body.to_bytes()))
+            .unwrap_or_else(|| Err("timed out".to_owned()))
+        {
+            tracing::warn!(
+                cause,
+                "cannot end the session; its slot stays reserved for --window, or for the version's --protect"
+            );
+        }
     }
 }

@@ -77,6 +77,11 @@ pub fn protect_memory() -> io::Result<()> {
     Ok(())
 }
 
+/// Always unknown.
+pub fn ignores_hangup() -> Option<bool> {
+    None
+}
+
 /// Has no effect: a descendant that leaves its process group is lost.
 pub fn adopt_orphans() -> io::Result<()> {
     Ok(())

@@ -36,6 +36,7 @@ struct Clients {
     h2: Arc<ClientConfig>,
     http1: Arc<ClientConfig>,
     ingress: Arc<ClientConfig>,
+    ingress_h2: Arc<ClientConfig>,
     /// The public keys of the CAs.
     keys: Vec<Vec<u8>>,
 }
@@ -154,6 +155,17 @@ impl Trust {
         .await
     }
 
+    /// As [`Trust::ingress`], for HTTP/2.
+    pub async fn ingress_http2(&self, stream: TcpStream, address: &str) -> Result<Stream, String> {
+        handshake(
+            self.0.now.load().ingress_h2.clone(),
+            stream,
+            address,
+            explain::ingress,
+        )
+        .await
+    }
+
     /// As [`Trust::http1`], for HTTP/2.
     pub async fn http2(&self, stream: TcpStream, address: &str) -> Result<Stream, String> {
         handshake(self.0.now.load().h2.clone(), stream, address, explain::io).await
@@ -204,6 +216,7 @@ fn load(path: Option<&Path>, fixed: &RootCertStore, is_sidecar: bool) -> Result<
         h2: client(material::H2, &latest)?,
         http1: client(material::HTTP1, &latest)?,
         ingress: client(material::HTTP1, ALL_VERSIONS)?,
+        ingress_h2: client(material::H2, ALL_VERSIONS)?,
         keys: roots
             .roots
             .iter()

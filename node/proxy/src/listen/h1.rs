@@ -35,9 +35,6 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use tokio::sync::oneshot;
 
-/// Maximum number of header lines in a request; more get a 431. Each costs 32 bytes while the headers are parsed.
-const HEADERS_MAX: usize = 512;
-
 /// Makes hyper abort the connection, because the response can't be completed or the worker has reset it.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the request was aborted")]
@@ -66,7 +63,7 @@ pub(super) async fn serve<J: SessionService>(
     let mut builder = http1::Builder::new();
     builder
         .max_header_size(limits.header_list as usize)
-        .max_headers(HEADERS_MAX)
+        .max_headers(pontoon_net::http1::REQUEST_HEADERS_MAX)
         // `run` decides whether EOF means that the client has left.
         .half_close(true)
         .auto_date_header(false);

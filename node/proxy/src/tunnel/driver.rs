@@ -37,10 +37,6 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// The maximum number of header lines in an HTTP/1.1 worker's response; a page may set hundreds of cookies. Each costs 32 bytes
-/// while the headers are parsed.
-const HEADERS_MAX: usize = 1024;
-
 /// The codec's size limit for a response's headers or trailers. The limit for forwarding them is lower, so that the call
 /// detects an oversized response itself.
 const HEADERS_SIZE_MAX: u32 = 2 << 20;
@@ -102,7 +98,7 @@ fn http1_settings() -> http1::Builder {
     let mut builder = http1::Builder::new();
     builder
         .max_buf_size(HEADERS_SIZE_MAX as usize)
-        .max_headers(HEADERS_MAX)
+        .max_headers(pontoon_net::http1::RESPONSE_HEADERS_MAX)
         // A proxy must remove the space in `X-A : b` (RFC 9112 5.1).
         .allow_spaces_after_header_name_in_responses(true)
         // A proxy unfolds multi-line headers (RFC 9112 5.2).

@@ -67,6 +67,16 @@ pub fn protect_memory() -> io::Result<()> {
     Ok(set_dumpable_behavior(DumpableBehavior::NotDumpable)?)
 }
 
+/// Whether this process ignores SIGHUP, as under `nohup`; `None` if that is unknown.
+pub fn ignores_hangup() -> Option<bool> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let mask = status
+        .lines()
+        .find_map(|line| line.strip_prefix("SigIgn:"))?;
+    // The lowest bit is signal 1.
+    Some(mask.chars().next_back()?.to_digit(16)? & 1 == 1)
+}
+
 /// Makes this process the parent of its orphaned descendants.
 pub fn adopt_orphans() -> io::Result<()> {
     Ok(set_child_subreaper(Some(getpid()))?)
