@@ -11,6 +11,7 @@ use pontoon_proto::fault::Code;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use tokio_util::sync::CancellationToken;
 
 /// The maximum size of a request that is kept for a retry, in bytes.
 const REPLAY_MAX: usize = 1 << 20;
@@ -56,11 +57,43 @@ pub(crate) fn reset_of(error: &hyper::Error) -> Option<h2::Reason> {
         .filter(|reason| !matches!(*reason, h2::Reason::NO_ERROR | h2::Reason::REFUSED_STREAM))
 }
 
+/// The position in a stream of gRPC messages, each of which begins with a flag and a length of four bytes.
+#[derive(Default)]
+struct Messages {
+    /// The number of bytes of the next prefix that have passed.
+    prefix: u8,
+    /// The remaining bytes of the message, or the part of its length that has passed.
+    remaining: u32,
+}
+
+impl Messages {
+    fn advance(&mut self, mut data: &[u8]) {
+        while let Some((&byte, rest)) = data.split_first() {
+            if self.prefix == 0 && self.remaining > 0 {
+                let count = data.len().min(self.remaining as usize);
+                self.remaining -= count as u32;
+                data = &data[count..];
+            } else {
+                if self.prefix > 0 {
+                    self.remaining = self.remaining << 8 | u32::from(byte);
+                }
+                self.prefix = (self.prefix + 1) % 5;
+                data = rest;
+            }
+        }
+    }
+
+    fn is_at_boundary(&self) -> bool {
+        self.prefix == 0 && self.remaining == 0
+    }
+}
+
 /// A received body. hyper itself takes a reset with `NO_ERROR` for its end.
 pub(crate) struct Strict {
     inner: Incoming,
     is_http2: bool,
-    is_grpc_response: bool,
+    /// Set for a gRPC response, with the means to close the client's connection.
+    grpc: Option<(Messages, CancellationToken)>,
     has_ended: bool,
 }
 
@@ -69,15 +102,15 @@ impl Strict {
         Self {
             inner,
             is_http2: version == Version::HTTP_2,
-            is_grpc_response: false,
+            grpc: None,
             has_ended: false,
         }
     }
 
     /// A gRPC response. If it loses its connection, it ends with the status that libraries report for that, and retry.
-    pub(crate) fn grpc(inner: Incoming) -> Self {
+    pub(crate) fn grpc(inner: Incoming, close: CancellationToken) -> Self {
         Self {
-            is_grpc_response: true,
+            grpc: Some((Messages::default(), close)),
             ..Self::new(inner, Version::HTTP_2)
         }
     }
@@ -94,13 +127,21 @@ impl Body for Strict {
         let reset = match ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
             Some(Ok(frame)) => {
                 self.has_ended = frame.is_trailers();
+                if let (Some((messages, _)), Some(data)) = (&mut self.grpc, frame.data_ref()) {
+                    messages.advance(data);
+                }
                 return Poll::Ready(Some(Ok(frame)));
             }
             None if !self.is_http2 || self.inner.is_end_stream() => return Poll::Ready(None),
             Some(Err(error)) => reset_of(&error),
             None => None,
         };
-        if reset.is_none() && self.is_grpc_response {
+        if let Some((messages, close)) = self.grpc.as_ref().filter(|_| reset.is_none()) {
+            // Libraries report trailers within a message as INTERNAL, but a closed connection as UNAVAILABLE.
+            if !messages.is_at_boundary() {
+                close.cancel();
+                return Poll::Pending;
+            }
             self.has_ended = true;
             let trailers = grpc_status(
                 Code::Unavailable,
@@ -217,5 +258,34 @@ impl Body for Attempt {
     fn is_end_stream(&self) -> bool {
         let state = self.state.lock();
         self.earlier.len() == 0 && state.attempt == self.number && state.source.is_end_stream()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn c_loc_2_boundaries_of_grpc_messages_do_not_depend_on_the_frames() {
+        let stream = [
+            &[1, 0, 0, 1, 2][..],
+            &[7; 258],
+            &[0; 5],
+            &[0, 0, 0, 0, 1, 9],
+        ]
+        .concat();
+        for size in 1..=stream.len() {
+            let mut messages = Messages::default();
+            let mut passed = 0;
+            for frame in stream.chunks(size) {
+                messages.advance(frame);
+                passed += frame.len();
+                assert_eq!(
+                    messages.is_at_boundary(),
+                    [263, 268, 274].contains(&passed),
+                    "{size} {passed}"
+                );
+            }
+        }
     }
 }

@@ -134,12 +134,8 @@ impl Call<'_> {
                 return self.fail(Failure::new(StatusCode::BAD_GATEWAY, message));
             }
         };
-        if let Err(failure) = self
-            .follow_session(id, response.status(), response.headers())
-            .await
-        {
-            return self.fail(failure);
-        }
+        self.follow_session(id, response.status(), response.headers())
+            .await;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             return Outcome::Switched(response, node);
         }
@@ -168,7 +164,7 @@ impl Call<'_> {
         let is_grpc =
             self.head.version == Version::HTTP_2 && Dialect::of(&head.headers) == Dialect::Grpc;
         let body = if is_grpc {
-            Strict::grpc(body)
+            Strict::grpc(body, self.client.close.clone())
         } else {
             Strict::new(body, head.version)
         };
@@ -183,9 +179,9 @@ impl Call<'_> {
         sent: Option<RequestId>,
         status: StatusCode,
         headers: &HeaderMap,
-    ) -> Result<(), Failure> {
+    ) {
         if let Some(served) = headers.get(REQUEST_ID) {
-            self.session.served(self.client, sent, served)?;
+            self.session.served(self.client, sent, served);
         } else if let Some(sent) =
             sent.filter(|_| has_error(status, headers, Fault::SessionNotFound))
         {
@@ -195,7 +191,6 @@ impl Call<'_> {
         if let Some(sent) = sent.filter(|id| status.is_success() && self.deletes(*id)) {
             self.session.deleted(sent);
         }
-        Ok(())
     }
 
     /// Whether the call is a `DELETE` with the application's session header, whose value begins with the session's id (C-APP-2).

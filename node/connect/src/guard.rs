@@ -2,7 +2,7 @@
 
 use crate::body::{self, AnyBody};
 use crate::failure::Failure;
-use http::header::{HOST, ORIGIN};
+use http::header::{HOST, ORIGIN, REFERER};
 use http::uri::Authority;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, request};
 use percent_encoding::percent_decode_str;
@@ -70,6 +70,16 @@ fn is_application(origin: &str) -> bool {
         .is_some_and(|(scheme, _)| APPLICATION_SCHEMES.contains(&scheme))
 }
 
+fn is_loopback(authority: &str) -> bool {
+    authority.parse::<Authority>().is_ok_and(|authority| {
+        let host = authority.host().trim_matches(['[', ']']);
+        host.eq_ignore_ascii_case("localhost")
+            || host
+                .parse::<IpAddr>()
+                .is_ok_and(|address| address.is_loopback())
+    })
+}
+
 pub(crate) struct Guard {
     /// The allowed names besides `localhost`. Any other might be a website's own, pointed at this machine (DNS rebinding).
     pub(crate) hosts: Vec<String>,
@@ -114,7 +124,9 @@ impl Guard {
         let is_application =
             request.headers.contains_key(ORIGIN) && values(ORIGIN.as_str()).all(is_application);
         let is_own = values(ORIGIN.as_str()).all(|other| other.eq_ignore_ascii_case(&origin))
-            && values("sec-fetch-site").all(|site| matches!(site, "same-origin" | "none"));
+            && values("sec-fetch-site").all(|site| matches!(site, "same-origin" | "none"))
+            // Browsers send `sec-fetch-site` only to loopback and over TLS.
+            && (is_loopback(host) || values(REFERER.as_str()).all(|page| page.strip_prefix(&origin).is_some_and(|path| path.starts_with('/'))));
         if is_own || is_application {
             return Ok(origin);
         }
@@ -134,24 +146,20 @@ impl Guard {
     }
 
     fn is_own(&self, authority: &str) -> bool {
-        let Some(authority) = authority
+        let Some(parsed) = authority
             .parse::<Authority>()
             .ok()
             .filter(|_| !authority.contains('@'))
         else {
             return false;
         };
-        let host = authority.host();
-        match host.trim_matches(['[', ']']).parse::<IpAddr>() {
-            Ok(address) if address.is_loopback() || self.allows_any_address => true,
-            _ => {
-                host.eq_ignore_ascii_case("localhost")
-                    || self
-                        .hosts
-                        .iter()
-                        .any(|name| name.eq_ignore_ascii_case(host))
-            }
-        }
+        let host = parsed.host();
+        is_loopback(authority)
+            || self.allows_any_address && host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+            || self
+                .hosts
+                .iter()
+                .any(|name| name.eq_ignore_ascii_case(host))
     }
 }
 
@@ -170,6 +178,16 @@ mod tests {
             ("/", &[own][..], true),
             ("http://[::1]:1/a", &[], true),
             ("/", &[("host", "Spark:1")], true),
+            (
+                "/",
+                &[("host", "spark:1"), ("referer", "http://spark:1/lab")],
+                true,
+            ),
+            (
+                "/",
+                &[("host", "spark:1"), ("referer", "http://spark:10/")],
+                false,
+            ),
             (
                 "/",
                 &[

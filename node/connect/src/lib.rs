@@ -127,6 +127,7 @@ async fn accept(listeners: &[TcpListener], proxy: &Arc<Proxy>) -> Infallible {
             .and_then(|()| socket::keep_alive(&stream));
         let proxy = proxy.clone();
         let client = Arc::new(Client::default());
+        let close = client.close.clone();
         let service = service_fn(move |request| {
             let proxy = proxy.clone();
             let client = client.clone();
@@ -135,6 +136,8 @@ async fn accept(listeners: &[TcpListener], proxy: &Arc<Proxy>) -> Infallible {
         let connection = server
             .serve_connection_with_upgrades(TokioIo::new(stream), service)
             .into_owned();
-        tasks::spawn(Kind::Worker, "client", async { drop(connection.await) });
+        tasks::spawn(Kind::Worker, "client", async move {
+            drop(close.run_until_cancelled(connection).await)
+        });
     }
 }

@@ -4,12 +4,11 @@
 //! These are kept beside the records of sessions and workers, whose stored form is fixed.
 
 use super::recycle::Restarts;
-use super::terms::Terms;
 
 use super::claims::Claims;
 use super::command::{
     Account, AttachRefusal, Command, Credential, DrainReason, Effect, EnvelopeKey, Owner, Reply,
-    SidecarHost, SidecarInfo,
+    SidecarHost, SidecarInfo, Terms,
 };
 use super::contact::Contact;
 use super::names::Names;

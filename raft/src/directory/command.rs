@@ -5,7 +5,7 @@
 //! epoch, sequence number), the rest inherently.
 
 pub use super::end_reason::{EndReason, EndTexts};
-pub use super::terms::{Recycling, Terms};
+
 use crate::machine::Clock;
 use pontoon_proto::id::{
     FunctionId, KeyId, NodeBoot, NodeId, RequestId, TenantId, VersionId, WorkerId,
@@ -268,7 +268,28 @@ pub enum Command {
         id: RequestId,
     },
     /// An `OpenRanked` that preempts no named session, because another region or version has an unused slot. It should not wait.
-    OpenSparingNames(Box<RankedOpen>),
+    OpenKeepingNamed(Box<RankedOpen>),
+}
+
+/// The terms of one worker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    /// Its version's `--protect`, in milliseconds.
+    pub protect_ms: u64,
+    /// Whether its process serves only one session.
+    pub recycling: Recycling,
+}
+
+/// Whether a worker's sidecar has `--recycle`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Recycling {
+    /// It may have, but is 0.5.0 or older. Then it drains from its first session on, so its drain need not be a stop.
+    #[default]
+    Unknown,
+    /// It has not.
+    Off,
+    /// It has.
+    On,
 }
 
 /// A name that is reserved for one session.

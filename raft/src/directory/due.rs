@@ -24,6 +24,8 @@ pub(super) enum Due {
     Leaving(WorkerId),
     /// A session's client is no longer awaited, so the session yields to its user again.
     Awaited(RequestId),
+    /// The new process of a worker with `--recycle` is overdue.
+    Restart(WorkerId),
 }
 
 /// A node's ended boot epochs.

@@ -30,6 +30,7 @@ impl Step<'_> {
                 Due::Lost(id) => self.state.drop_lost(id),
                 Due::Leaving(id) => self.end_takeable(id),
                 Due::Awaited(id) => self.state.set_awaited(id, None),
+                Due::Restart(id) => self.restart_due(id),
             }
         }
         Reply::Done

@@ -68,7 +68,7 @@ const CLAIMS: u16 = 2;
 /// The tag of the spare workers.
 const SPARES: u16 = 3;
 
-/// The tag of the workers' [`super::terms::Terms`].
+/// The tag of the workers' [`super::command::Terms`].
 const TERMS: u16 = 4;
 
 /// The tag of the sessions whose clients are awaited.

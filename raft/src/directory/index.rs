@@ -451,7 +451,8 @@ impl Indexes {
             | Due::Worker(_)
             | Due::Lost(_)
             | Due::Leaving(_)
-            | Due::Awaited(_) => {
+            | Due::Awaited(_)
+            | Due::Restart(_) => {
                 replace(&mut self.due, what, old, new);
             }
         }
@@ -589,6 +590,13 @@ impl Indexes {
     ) -> usize {
         let before = (version, tenant, 0)..(version, tenant, arrival);
         self.queue.range(before).take(most).count()
+    }
+
+    /// Whether an open with at most this arrival number still waits.
+    pub(super) fn has_queued_until(&self, version: VersionId, arrival: u64) -> bool {
+        self.turns
+            .of(version)
+            .any(|(_, tenant)| self.queued_before(version, tenant, arrival + 1, 1) > 0)
     }
 
     /// The first of a tenant's opens that wait for a version, and the tenant's turn.

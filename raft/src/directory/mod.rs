@@ -30,7 +30,7 @@ mod records;
 mod recycle;
 pub mod released;
 pub mod session;
-pub mod terms;
+mod terms;
 mod users;
 pub mod worker;
 
@@ -125,7 +125,7 @@ struct Step<'a> {
     /// Whether this command binds to the busiest worker, not to the least busy one.
     packs: bool,
     /// Whether the open that is being placed may preempt no named session.
-    spares_names: bool,
+    keeps_named: bool,
     effects: &'a mut Vec<Effect>,
 }
 
@@ -237,7 +237,7 @@ impl Step<'_> {
             Command::ReleaseClaims(claims) => self.release_claims(claims),
             Command::FenceNames { function, epoch } => self.fence_names(function, epoch),
             Command::OpenRanked(open) => self.open_with(*open, false),
-            Command::OpenSparingNames(open) => self.open_with(*open, true),
+            Command::OpenKeepingNamed(open) => self.open_with(*open, true),
             Command::Rank {
                 version,
                 node,
@@ -296,7 +296,7 @@ impl Machine for Directory {
             index,
             touches,
             packs: false,
-            spares_names: false,
+            keeps_named: false,
             effects,
         };
         let reply = step.run(command);

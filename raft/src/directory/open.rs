@@ -25,11 +25,11 @@ struct Targets {
     avoided: BTreeSet<WorkerId>,
     ranking: Ranking,
     trial: Option<WorkerId>,
-    spares_names: bool,
+    keeps_named: bool,
 }
 
 impl Step<'_> {
-    pub(super) fn open_with(&mut self, ranked: RankedOpen, spares_names: bool) -> Reply {
+    pub(super) fn open_with(&mut self, ranked: RankedOpen, keeps_named: bool) -> Reply {
         let RankedOpen {
             open,
             options,
@@ -65,7 +65,7 @@ impl Step<'_> {
                 avoided: avoid,
                 ranking,
                 trial,
-                spares_names,
+                keeps_named,
             },
         );
         self.packs = false;
@@ -155,13 +155,13 @@ impl Step<'_> {
             avoided,
             ranking,
             trial,
-            spares_names,
+            keeps_named,
         } = targets;
-        self.spares_names = *spares_names;
+        self.keeps_named = *keeps_named;
         let worker = trial
             .and_then(|worker| self.make_room_for_trial(session.version, worker, ranking))
             .or_else(|| self.make_room_ranked(session.version, session.tenant, avoided, ranking));
-        self.spares_names = false;
+        self.keeps_named = false;
         worker
     }
 

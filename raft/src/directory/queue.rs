@@ -89,7 +89,6 @@ impl Step<'_> {
             }
         }
         self.forget_rankings(version);
-        self.forget_restarts();
     }
 
     /// Moves a tenant that was just served behind the other waiting tenants.
@@ -211,7 +210,7 @@ impl Step<'_> {
 
     /// Whether the open that is being placed may preempt a session now.
     pub(super) fn may_preempt(&self, place: Precedence) -> bool {
-        place.free_from() <= self.now() && !(self.spares_names && place.is_named())
+        place.free_from() <= self.now() && !(self.keeps_named && place.is_named())
     }
 
     /// Whether a worker's last open got no tunnel.

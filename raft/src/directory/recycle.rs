@@ -5,19 +5,32 @@
 //! for each waiting open that no restart is in progress for.
 
 use super::command::{DrainReason, EndReason, Recycling};
+use super::due::Due;
 use super::{Directory, Step, Worker};
 use crate::machine::Clock;
 use imbl::OrdMap;
 use pontoon_proto::id::{VersionId, WorkerId};
+use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 use uuid::Uuid;
 
-/// How long a new process is expected. Opens that are waiting then still count on it, so that none ends a second session.
+/// How long a new process is expected.
 const RESTART_WITHIN: Duration = Duration::from_secs(120);
 
-/// When each restart in progress began. The worker is the spent one, or its successor until that is ready.
-pub(super) type Restarts = OrdMap<(VersionId, WorkerId), Clock>;
+/// The interval at which an overdue restart is checked for opens that still count on it.
+const OVERDUE_CHECK: Duration = Duration::from_secs(10);
+
+/// A restart in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Restart {
+    /// The last arrival number at its start. Those opens count on it for as long as they wait, so that none ends a second session.
+    arrivals: u64,
+    pub(super) due: Clock,
+}
+
+/// The worker is the spent one, or its successor until that is ready.
+pub(super) type Restarts = OrdMap<(VersionId, WorkerId), Restart>;
 
 fn of(version: VersionId) -> RangeInclusive<(VersionId, WorkerId)> {
     (version, WorkerId(Uuid::nil()))..=(version, WorkerId(Uuid::max()))
@@ -26,10 +39,7 @@ fn of(version: VersionId) -> RangeInclusive<(VersionId, WorkerId)> {
 impl Directory {
     /// The number of a version's workers that are restarting after a session.
     pub fn restarts(&self, version: VersionId) -> u32 {
-        let restarts = self.access.restarts.range(of(version));
-        restarts
-            .filter(|(_, began)| !self.is_overdue(version, **began))
-            .count() as u32
+        self.access.restarts.range(of(version)).count() as u32
     }
 
     /// The number of further opens that would get a new process if they waited here.
@@ -38,8 +48,14 @@ impl Directory {
         (pool.recyclable + self.restarts(version)).saturating_sub(pool.queued)
     }
 
-    fn is_overdue(&self, version: VersionId, began: Clock) -> bool {
-        self.queued(version) == 0 && self.clock.since(began) >= RESTART_WITHIN
+    fn set_restart(&mut self, key: (VersionId, WorkerId), restart: Option<Restart>) {
+        let before = match restart {
+            Some(restart) => self.access.restarts.insert(key, restart),
+            None => self.access.restarts.remove(&key),
+        };
+        let due = |restart: Restart| restart.due;
+        self.indexes
+            .moved(Due::Restart(key.1), before.map(due), restart.map(due));
     }
 }
 
@@ -54,10 +70,11 @@ impl Step<'_> {
             return;
         };
         if !worker.is_leaving() {
-            self.state
-                .access
-                .restarts
-                .insert((worker.version, id), self.state.clock);
+            let restart = Restart {
+                arrivals: self.state.arrivals,
+                due: self.now().after(RESTART_WITHIN),
+            };
+            self.state.set_restart((worker.version, id), Some(restart));
         }
         worker.draining.insert(DrainReason::Spent);
         self.state.put_worker(worker);
@@ -69,25 +86,27 @@ impl Step<'_> {
         let Some(worker) = self.state.worker(id).filter(|_| is_new).cloned() else {
             return;
         };
-        let restarts = &mut self.state.access.restarts;
+        let is_successor = |id| {
+            self.state
+                .worker(id)
+                .is_some_and(|one| !one.lost && !one.draining.contains(&DrainReason::Spent))
+        };
+        let restarts = self.state.access.restarts.range(of(worker.version));
         let first = restarts
-            .range(of(worker.version))
-            .min_by_key(|(_, began)| **began);
-        if let Some((&spent, &began)) = first {
-            restarts.remove(&spent);
-            restarts.insert((worker.version, id), began);
+            .filter(|((_, id), _)| !is_successor(*id))
+            .min_by_key(|(_, restart)| **restart);
+        if let Some((&spent, &restart)) = first {
+            self.state.set_restart(spent, None);
+            self.state.set_restart((worker.version, id), Some(restart));
         }
         self.finish_restart(&worker);
         self.serve(worker.version);
     }
 
-    /// Ends the restart of a worker, if it is ready.
+    /// Ends the restart of a worker, if it is ready or will never be.
     pub(super) fn finish_restart(&mut self, worker: &Worker) {
-        if worker.is_ready() {
-            self.state
-                .access
-                .restarts
-                .remove(&(worker.version, worker.id));
+        if worker.is_ready() || worker.is_leaving() {
+            self.state.set_restart((worker.version, worker.id), None);
         }
     }
 
@@ -101,12 +120,21 @@ impl Step<'_> {
         }
     }
 
-    /// Forgets the new processes that have not arrived, of the versions for which no open waits.
-    pub(super) fn forget_restarts(&mut self) {
-        for (key, began) in self.state.access.restarts.clone() {
-            if self.state.is_overdue(key.0, began) {
-                self.state.access.restarts.remove(&key);
-            }
-        }
+    /// Forgets a new process that has not arrived in time.
+    pub(super) fn restart_due(&mut self, id: WorkerId) {
+        let Some((&key, &restart)) = self
+            .state
+            .access
+            .restarts
+            .iter()
+            .find(|(key, _)| key.1 == id)
+        else {
+            return;
+        };
+        let is_awaited = self.state.indexes.has_queued_until(key.0, restart.arrivals);
+        let due = self.now().after(OVERDUE_CHECK);
+        self.state
+            .set_restart(key, is_awaited.then_some(Restart { due, ..restart }));
+        self.serve(key.0);
     }
 }

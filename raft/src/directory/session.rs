@@ -489,6 +489,9 @@ impl Step<'_> {
         let mut past = session.past();
         if session.note(at, seq, true) {
             past.returned |= !carried;
+            if !carried {
+                self.state.set_awaited(id, None);
+            }
             session.state = if self.state.format < LEFT_FORMAT {
                 State::Bound(binding)
             } else {

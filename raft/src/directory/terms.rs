@@ -1,31 +1,10 @@
 //! The terms under which a worker keeps its sessions. They come with its attach, so the directory never reads the catalog.
 
-use super::command::{Command, DrainReason, Reply};
+use super::command::{Command, DrainReason, Recycling, Reply, Terms};
 use super::{Directory, Session, Step};
 use pontoon_proto::id::WorkerId;
-use serde::{Deserialize, Serialize};
+
 use std::time::Duration;
-
-/// The terms of one worker.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
-    /// Its version's `--protect`, in milliseconds.
-    pub protect_ms: u64,
-    /// Whether its process serves only one session.
-    pub recycling: Recycling,
-}
-
-/// Whether a worker's sidecar has `--recycle`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Recycling {
-    /// It may have, but is 0.5.0 or older. Then it drains from its first session on, so its drain need not be a stop.
-    #[default]
-    Unknown,
-    /// It has not.
-    Off,
-    /// It has; see [`super::recycle`].
-    On,
-}
 
 impl Directory {
     /// A worker's terms; `None` until a node attaches it in [`RESERVATION_FORMAT`](pontoon_proto::format::RESERVATION_FORMAT).
@@ -59,8 +38,11 @@ impl Step<'_> {
     /// The terms are set first, because the attach binds waiting opens.
     pub(super) fn admit_with_terms(&mut self, admit: Command, id: WorkerId, terms: Terms) -> Reply {
         let before = self.state.terms(id);
-        // It is a property of the sidecar, and the indexes rely on it.
-        let recycling = before.unwrap_or(terms).recycling;
+        // The indexes rely on a worker that recycles to keep doing so.
+        let recycling = before
+            .filter(|before| before.recycling == Recycling::On)
+            .unwrap_or(terms)
+            .recycling;
         self.state
             .access
             .terms

@@ -1,6 +1,6 @@
 //! The connections to one node.
 //!
-//! Pings and the session's requests use a *control* connection. Calls have another, which carries only what a direct one would: a
+//! Pings and the session's requests use a *control* connection. Calls have another, with only the traffic of a direct one: a
 //! ping that is lost in a gap of the network would delay everything behind it until TCP's next retransmission. Each upgrade has an
 //! HTTP/1.1 connection, because proxies such as nginx don't support extended CONNECT (RFC 8441).
 
@@ -48,7 +48,7 @@ const STREAM_WINDOW: u32 = 2 << 20;
 /// The maximum size of a worker's headers or trailers, as at a node.
 const HEADER_LIST_MAX: u32 = 1 << 20;
 
-/// One way to reach a node.
+/// An address of a node, with the means to dial it.
 #[derive(Clone)]
 pub(super) struct Route {
     pub(super) url: Arc<Url>,
@@ -159,9 +159,7 @@ impl Node {
     }
 
     pub(super) async fn check_health(&self) -> Result<(), String> {
-        let mut request = Request::new(body::whole(""));
-        *request.uri_mut() = Uri::from_static("/health");
-        let response = self.send_control(request).await.map_err(|error| {
+        let response = self.send_control(health_request()).await.map_err(|error| {
             format!("no HTTP/2 response ({}): check the URL's scheme and port; nginx needs `http2` in its `listen`", error.cause)
         })?;
         // On a function's own host, the request needs a credential.
@@ -357,9 +355,20 @@ impl Node {
             .is_ok_and(|calls| calls.as_ref().is_some_and(|sender| !sender.is_closed()))
     }
 
-    pub(super) fn mark_replaced(&self) {
+    /// New calls go elsewhere now, and would have shown the node that this machine is back after a gap. A request does so instead.
+    pub(super) fn mark_replaced(self: &Arc<Self>) {
         self.liveness.lock().replaced = Some(clock::now());
+        if let Some(calls) = self.calls.try_lock().ok().and_then(|calls| calls.clone()) {
+            let node = self.clone();
+            self.spawn(async move { drop(node.send_on(calls, health_request()).await) });
+        }
     }
+}
+
+fn health_request() -> Request<AnyBody> {
+    let mut request = Request::new(body::whole(""));
+    *request.uri_mut() = Uri::from_static("/health");
+    request
 }
 
 fn path_of(request: &Request<AnyBody>) -> PathAndQuery {

@@ -1,5 +1,5 @@
 //! The state machine of the session that all calls share (C-LOC-1, C-LOC-2). Pure: [`Machine::step`] takes an event and the time, and
-//! returns the actions that [`super`] carries out.
+//! returns the actions that [`super`] executes.
 //!
 //! ```text
 //!             Call                Opened
@@ -39,6 +39,8 @@ pub(super) enum Event {
     /// A call needs a session. Its local connection last used this one.
     Call(CallId, Option<RequestId>),
     Cancelled(CallId),
+    /// An open has waited for another interval.
+    StillOpening,
     /// The result of an open; `None` if the function has no sessions.
     Opened(Result<Option<Found>, Failure>),
     /// A call for the session `sent` has run in another one.
@@ -63,6 +65,8 @@ pub(super) enum Action {
     Open,
     /// Opens after a moment.
     OpenAgain,
+    /// Cancels the open, which leaves its queue.
+    CancelOpen,
     /// Prints the id of a new session, and resumes it.
     Announce(RequestId),
     /// Logs a loss, with the time since the last resume.
@@ -74,7 +78,8 @@ pub(super) enum Action {
 enum State {
     /// The next call opens a session.
     Closed,
-    /// An open is in flight, and these calls wait for it. It outlasts them, because a cancel could leave a session with an unknown id.
+    /// An open is in flight, and these calls wait for it. Only one that takes long is cancelled without them, because a
+    /// cancel that crosses its response leaves a session with an unknown id.
     Opening(BTreeSet<CallId>),
     /// It was last confirmed at this time.
     Open(Found, Instant),
@@ -137,24 +142,34 @@ impl Machine {
                 calls.remove(&call);
                 State::Opening(calls)
             }
+            (State::Opening(calls), Event::StillOpening) if calls.is_empty() => {
+                actions.push(Action::CancelOpen);
+                State::Closed
+            }
             (State::Opening(calls), Event::Opened(result)) => {
                 self.opened(calls, result, now, actions)
             }
             (State::Closed, Event::Opened(Ok(None))) => State::Stateless,
-            (State::Exiting, Event::Opened(Ok(Some(found))))
-            | (State::Open(found, _), Event::Exit) => {
+            (State::Open(found, _), Event::Exit) => {
                 actions.extend(end(&found));
                 State::Exiting
             }
             (_, Event::Exit) => State::Exiting,
             (State::Stateless, Event::Served { served, .. }) => open(served, now, actions),
-            // A token for a name overrides the id, and gets a new session.
+            // At nodes up to 0.5.0, a token for a name overrides the id, and gets a new session.
             (State::Open(found, at), Event::Served { sent, served }) if sent == Some(found.id) => {
                 self.lose(found.id, now - at, actions);
                 open(served, now, actions)
             }
             (State::Open(found, _), Event::Resumed(resumed)) if resumed.id == found.id => {
-                State::Open(resumed, now)
+                let is_shared = found.is_shared || resumed.is_shared;
+                State::Open(
+                    Found {
+                        is_shared,
+                        ..resumed
+                    },
+                    now,
+                )
             }
             (State::Open(found, at), Event::NotFound(id, by))
                 if id == found.id && (by == found.by || now - at >= self.window) =>
@@ -288,9 +303,13 @@ mod tests {
                 (Call(1, None), &[Open]),
                 (Cancelled(1), &[]),
                 (Opened(Ok(Some(found(1, is_shared)))), &ends(1)),
+                (Call(9, None), &[Open]),
+                (Cancelled(9), &[]),
+                (Event::StillOpening, &[Action::CancelOpen]),
                 (Call(2, None), &[Open]),
                 (Call(3, None), &[]),
                 (Cancelled(2), &[]),
+                (Event::StillOpening, &[]),
                 (
                     Opened(Ok(Some(found(2, is_shared)))),
                     &[Announce(id(2)), Admit(3, Ok(Some(id(2))))],

@@ -1,4 +1,4 @@
-//! The session that all calls share. Its [`machine`] decides, and this file carries the decisions out with absorbed [`requests`].
+//! The session that all calls share. Its [`machine`] decides, and this file executes the decisions with absorbed [`requests`].
 //! [`start`] checks the options, and [`keep`] resumes the session.
 
 mod keep;
@@ -14,14 +14,16 @@ use machine::{Action, CallId, Event, Found, Machine};
 use parking_lot::Mutex;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_net::{clock, random};
-use pontoon_proto::head::{SESSION_NAME, SESSION_OPTIONAL};
+use pontoon_proto::head::{KEEPALIVE, SESSION_NAME, SESSION_OPTIONAL};
 use pontoon_proto::id::RequestId;
 use requests::{Absorbed, expect_found, session_of};
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// The timeout for ending the session.
@@ -30,14 +32,22 @@ const END_TIMEOUT: Duration = Duration::from_secs(15);
 /// The delay of [`Action::OpenAgain`].
 const REOPEN_DELAY: Duration = Duration::from_millis(50);
 
+/// The interval of [`Event::StillOpening`].
+const OPEN_CHECK: Duration = Duration::from_secs(1);
+
 /// Prints a line for the user.
 pub(crate) type Print = Box<dyn Fn(&str) + Send + Sync>;
 
 type Admission = Result<Option<RequestId>, Failure>;
 
-/// A local connection, with the session that it last used.
+/// A local connection.
 #[derive(Default)]
-pub(crate) struct Client(Mutex<Option<RequestId>>);
+pub(crate) struct Client {
+    /// The session that it last used.
+    used: Mutex<Option<RequestId>>,
+    /// Closes it.
+    pub(crate) close: CancellationToken,
+}
 
 pub(crate) struct Session {
     nodes: Nodes,
@@ -57,7 +67,7 @@ struct State {
     last_call: CallId,
 }
 
-/// Tells the machine if a call is dropped while it waits.
+/// Notifies the machine if a call is dropped while it waits.
 struct Waiting<'a>(&'a Arc<Session>, CallId);
 
 impl Drop for Waiting<'_> {
@@ -102,12 +112,12 @@ impl Session {
             state.waiting.insert(state.last_call, sender);
             Waiting(self, state.last_call)
         };
-        let used = *client.0.lock();
+        let used = *client.used.lock();
         self.step(Event::Call(waiting.1, used));
         let admission = admission
             .await
             .unwrap_or_else(|_| Err(Failure::unreachable("it is exiting")));
-        *client.0.lock() = admission.as_ref().ok().copied().flatten();
+        *client.used.lock() = admission.as_ref().ok().copied().flatten();
         let id = admission?;
         Ok((
             self.nodes
@@ -124,18 +134,22 @@ impl Session {
         if id.is_none() {
             headers.insert(SESSION_NAME, self.optional_name.clone());
             headers.insert(SESSION_OPTIONAL, HeaderValue::from_static("true"));
+        } else if self.has_token() {
+            // A token for a name would otherwise override the id (C-ABS-4).
+            headers.insert(KEEPALIVE, HeaderValue::from_static("true"));
         }
     }
 
-    /// A call for the session `sent` has a response with this request id. Fails if that has replaced its session.
+    /// A call for the session `sent` has a response with this request id. If that has replaced its session, the call has run, so
+    /// the connection's next one reports the loss.
     pub(crate) fn served(
         self: &Arc<Self>,
         client: &Client,
         sent: Option<RequestId>,
         served: &HeaderValue,
-    ) -> Result<(), Failure> {
+    ) {
         let Some(id) = session_of(served).filter(|id| Some(*id) != sent) else {
-            return Ok(());
+            return;
         };
         let is_shared = sent.is_some() || self.identity.session_name.is_some();
         self.step(Event::Served {
@@ -146,8 +160,7 @@ impl Session {
                 by: self.credential(),
             },
         });
-        *client.0.lock() = Some(id);
-        sent.map_or(Ok(()), |_| Err(Failure::session_lost()))
+        *client.used.lock() = sent.or(Some(id));
     }
 
     /// A call has received an error that may mean the loss of its session. If so, that error reports it.
@@ -157,7 +170,7 @@ impl Session {
         }
         self.step(Event::LossReported(id));
         if self.state.lock().machine.is_lost(id) {
-            client.0.lock().take_if(|used| *used == id);
+            client.used.lock().take_if(|used| *used == id);
         }
     }
 
@@ -184,16 +197,10 @@ impl Session {
                     let sender = self.state.lock().waiting.remove(&call);
                     let _or_cancelled = sender.map(|sender| sender.send(admission));
                 }
-                Action::Open => drop(tasks::spawn(
-                    Kind::Worker,
-                    "open",
-                    self.clone().open(Duration::ZERO),
-                )),
-                Action::OpenAgain => drop(tasks::spawn(
-                    Kind::Worker,
-                    "open",
-                    self.clone().open(REOPEN_DELAY),
-                )),
+                Action::Open => self.start_open(Duration::ZERO),
+                Action::OpenAgain => self.start_open(REOPEN_DELAY),
+                // The open gets this action itself.
+                Action::CancelOpen => {}
                 Action::Announce(id) => {
                     (self.print)(&format!("In session {id}\n"));
                     self.resume_now.notify_one();
@@ -208,20 +215,43 @@ impl Session {
         }
     }
 
-    async fn open(self: Arc<Self>, delay: Duration) {
+    fn start_open(self: &Arc<Self>, delay: Duration) {
+        let session = self.clone();
+        let open = async move {
+            let mut open = pin!(session.open(delay));
+            let result = loop {
+                match clock::within(OPEN_CHECK, &mut open).await {
+                    Some(result) => break result,
+                    None if session
+                        .state
+                        .lock()
+                        .machine
+                        .step(Event::StillOpening, clock::now())
+                        .contains(&Action::CancelOpen) =>
+                    {
+                        return;
+                    }
+                    None => {}
+                }
+            };
+            session.step(Event::Opened(result));
+        };
+        tasks::spawn(Kind::Worker, "open", open);
+    }
+
+    async fn open(&self, delay: Duration) -> Result<Option<Found>, Failure> {
         if !delay.is_zero() {
             sleep(delay).await;
         }
         let by = self.credential();
-        let result = match self.request(Absorbed::Open).await {
+        match self.request(Absorbed::Open).await {
             Ok(response) if requests::is_stateless(&response) => Ok(None),
             Ok(response) => self
                 .found(&response, by)
                 .map(Some)
                 .ok_or_else(|| Failure::of(&response)),
             Err(cause) => Err(Failure::unreachable(&cause)),
-        };
-        self.step(Event::Opened(result));
+        }
     }
 
     async fn end(self: Arc<Self>, id: RequestId) {

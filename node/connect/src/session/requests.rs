@@ -15,6 +15,7 @@ use pontoon_proto::head::{
     SESSION_SHARED, TIMEOUT, WINDOW,
 };
 use pontoon_proto::id::RequestId;
+use pontoon_proto::key::TOKEN_PREFIX;
 
 /// How long a resume waits for its worker, as a `grpc-timeout`.
 const BRIEF_WAIT: HeaderValue = HeaderValue::from_static("2S");
@@ -38,6 +39,12 @@ pub(super) enum Absorbed {
 impl Session {
     pub(super) fn credential(&self) -> HeaderValue {
         self.identity.credential.lock().clone()
+    }
+
+    pub(super) fn has_token(&self) -> bool {
+        let credential = self.identity.credential.lock();
+        let secret = credential.as_bytes().strip_prefix(b"Bearer ");
+        secret.is_some_and(|secret| secret.starts_with(TOKEN_PREFIX.as_bytes()))
     }
 
     /// Adds the credential, the function and a session's id.

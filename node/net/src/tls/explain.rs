@@ -8,6 +8,8 @@ use rustls::{AlertDescription, CertificateError, Error};
 use std::io;
 use x509_parser::time::ASN1Time;
 
+const NO_PROTOCOL: &str = "the server does not offer this HTTP version: for HTTP/2 through nginx, add `http2` to its `listen`";
+
 /// Formats a time as a date, in UTC.
 pub fn date(unix_seconds: u64) -> String {
     i64::try_from(unix_seconds)
@@ -177,8 +179,8 @@ fn alerted(alert: AlertDescription) -> String {
             "the certificate lacks the extended key usages serverAuth and clientAuth"
         }
         A::CertificateRequired => "a client certificate is required, but none was sent",
-        A::NoApplicationProtocol => return "the server does not offer this HTTP version: for HTTP/2 through nginx, add `http2` to its `listen`".into(),
-A::ProtocolVersion => return "the peer does not support TLS 1.3: upgrade it".into(),
+        A::NoApplicationProtocol => return NO_PROTOCOL.into(),
+        A::ProtocolVersion => return "the peer does not support TLS 1.3: upgrade it".into(),
         alert => return format!("the peer aborted the TLS handshake: {}", words(&alert)),
     };
     format!("the peer rejected our certificate: {why}; check its log")

@@ -26,6 +26,7 @@ use http::Method;
 use http::header::ORIGIN;
 use pontoon_net::{clock, random};
 use pontoon_proto::fault::Fault;
+use pontoon_proto::head::KEEPALIVE;
 use pontoon_proto::head::{Dialect, Head, Wanted};
 use pontoon_proto::id::RequestId;
 use pontoon_raft::catalog::Catalog;
@@ -156,7 +157,12 @@ impl<'a, J: SessionService> Call<'a, J> {
                     .map(|session| Next::Absorbed { session, is_shared })
                     .or_else(|error| self.after_lookup_error(error, &lookup));
             }
-            (false, false) => lookup.locate().await,
+            (false, false) => {
+                if lookup.request.name.is_some() && self.parts.headers.contains_key(KEEPALIVE) {
+                    Box::pin(lookup.check_name(&self.parts.headers)).await?;
+                }
+                lookup.locate().await
+            }
         };
         let located = match located.map_err(|error| self.after_lookup_error(error, &lookup)) {
             Ok(located) => located,

@@ -29,7 +29,7 @@ use pontoon_proto::worker::{
     SidecarMessage, Succession, node_message,
 };
 use pontoon_raft::directory::Directory;
-use pontoon_raft::directory::command::{Command, DrainReason, EndReason, Recycling};
+use pontoon_raft::directory::command::{Command, DrainReason, EndReason};
 use pontoon_raft::wakes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -131,6 +131,8 @@ pub(super) struct Control<'a> {
     drains: BTreeMap<DrainReason, bool>,
     /// With `--recycle`, the process has got its session, and the sidecar is not stopping.
     is_used: bool,
+    /// The directory counts the process as spent, but the sidecar has reported no session or stop.
+    may_be_unspent: bool,
     /// When a drain reason was last proposed.
     proposed: Option<Instant>,
     /// The node list that the sidecar has.
@@ -187,10 +189,7 @@ impl<'a> Control<'a> {
             // A proposal of the predecessor's drain may still be in flight.
             drains.extend([(DrainReason::Sidecar, false), (DrainReason::Restart, false)]);
         }
-        if hello.recycling == Recycling::On {
-            // A session may end before it reaches the sidecar, which then keeps its process.
-            drains.insert(DrainReason::Spent, false);
-        }
+
         Self {
             port,
             key: KeyWatch::new(hello.grant.key, hello.grant.key_valid),
@@ -210,6 +209,7 @@ impl<'a> Control<'a> {
             end: None,
             death: String::new(),
             is_used: false,
+            may_be_unspent: false,
             proposed: None,
             nodes: port.directories.nodes(),
             failing_since: None,
@@ -444,6 +444,15 @@ impl<'a> Control<'a> {
                 self.registration
                     .set_round_trip(self.heartbeat.round_trip());
                 self.resumed_tunnels = pong.resumed_tunnels;
+                // A session may end before it reaches the sidecar, which then keeps its process. It would have reported one by now.
+                if std::mem::take(&mut self.may_be_unspent) {
+                    let command = Command::DrainWorker {
+                        worker,
+                        reason: DrainReason::Spent,
+                        on: false,
+                    };
+                    propose::once(&self.port.directories, self.hello.region, command);
+                }
                 if let Some(age) = pong.canary_passed_ms.map(Duration::from_millis) {
                     self.health().inspect(|health| health.pass_canary(age));
                 }
@@ -521,7 +530,7 @@ impl<'a> Control<'a> {
 
     fn drain(&mut self, drain: Draining) {
         self.is_used = drain.is_used;
-        self.drains.remove(&DrainReason::Spent);
+        self.may_be_unspent = false;
         let may_hand_over = drain.keeps_sessions && self.grace().is_some();
         self.set_drain(
             if may_hand_over {
@@ -553,6 +562,8 @@ impl<'a> Control<'a> {
         let Some(known) = replica.as_ref().and_then(|r| r.worker(worker)) else {
             return;
         };
+        self.may_be_unspent = known.draining.contains(&DrainReason::Spent)
+            && self.drains.get(&DrainReason::Sidecar) != Some(&true);
         // A directory that has the worker's terms gives it no second session.
         let is_full = self.is_used
             && replica

@@ -5,7 +5,7 @@
 //! alone.
 
 use super::Sessions;
-use super::local::LocalSession;
+use super::local::{Departure, LocalSession};
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::format::{LEFT_FORMAT, RESERVATION_FORMAT};
@@ -25,17 +25,6 @@ const BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// The maximum number of leaves that are batched with one open.
 const BATCH_MAX: usize = 64;
-
-/// How this node's last connection has left a session.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Departure {
-    /// The time since one of its connections broke.
-    pub(super) broken: Option<Duration>,
-    /// This node, and not the client, has caused that.
-    pub(super) is_interrupted: bool,
-    /// A client has resumed the session here.
-    pub(super) returned: bool,
-}
 
 /// A leave that waits for an open.
 struct Waiting {

@@ -3,7 +3,6 @@
 //! Only transitions are proposed: 0 -> 1 is `Enter`, and 1 -> 0 is a leave. Sequence numbers increase for the lifetime of the
 //! process, so a late duplicate of an older transition has no effect.
 
-use super::leave::Departure;
 use crate::telemetry::history::Visitor;
 use crate::tunnel::Target;
 use parking_lot::Mutex;
@@ -14,6 +13,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// How this node's last connection has left a session.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Departure {
+    /// The time since one of its connections broke.
+    pub(super) broken: Option<Duration>,
+    /// This node, and not the client, has caused that.
+    pub(super) is_interrupted: bool,
+    /// A client has resumed the session here.
+    pub(super) returned: bool,
+}
 
 /// This node's state for one session.
 pub(super) struct LocalSession {

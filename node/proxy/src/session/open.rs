@@ -23,7 +23,7 @@ pub(super) use turns::Turnover;
 use super::SessionService as _;
 use super::Sessions;
 use super::joined::JoinedSession;
-use super::leave::Departure;
+use super::local::Departure;
 use super::retry::RETRY_PAUSE;
 use super::service::SpeculativeStream;
 use super::watch::Waiter;
@@ -346,7 +346,7 @@ impl Sessions {
             avoid,
             ranking,
             trial,
-            spares_names,
+            keeps_named,
         } = placement;
         let Open {
             ref mut request,
@@ -451,9 +451,9 @@ impl Sessions {
             user,
             ..options
         };
-        let open = if spares_names || format >= SCHEDULER_FORMAT && ranking != Ranking::default() {
-            let command = if spares_names {
-                Command::OpenSparingNames
+        let open = if keeps_named || format >= SCHEDULER_FORMAT && ranking != Ranking::default() {
+            let command = if keeps_named {
+                Command::OpenKeepingNamed
             } else {
                 Command::OpenRanked
             };
@@ -498,15 +498,16 @@ impl Sessions {
                     admission.replicated();
                     self.report_wait(request, region, version.id, &group.state());
                     match guard.wait_in_queue(request, region, version.id).await? {
-                        Ok(binding) if self.is_misplaced(request, version.id, binding.worker) => {
+                        queue::Dequeued::Bound(binding)
+                            if self.is_misplaced(request, version.id, binding.worker) =>
+                        {
                             return guard.cancel(request, RetryReason::NoSlot).await;
                         }
-                        Ok(binding) => binding,
-                        Err(next) => {
-                            return Ok(
-                                next.map_or(Attempt::Elsewhere(RetryReason::NoSlot), Attempt::Move)
-                            );
+                        queue::Dequeued::Bound(binding) => binding,
+                        queue::Dequeued::Retry => {
+                            return Ok(Attempt::Elsewhere(RetryReason::NoSlot));
                         }
+                        queue::Dequeued::Move(site) => return Ok(Attempt::Move(site)),
                     }
                 }
                 Reply::NoSlot | Reply::InUse => return Ok(guard.abandon(RetryReason::NoSlot)),

@@ -7,8 +7,7 @@
 
 use super::Sessions;
 use super::enter::CONCURRENCY;
-use super::leave::Departure;
-use super::local::LocalSession;
+use super::local::{Departure, LocalSession};
 use crate::timeouts;
 use crate::tunnel::{Target, Tunnel};
 use crate::upstream::{Purpose, TunnelRequest};

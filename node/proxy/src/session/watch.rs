@@ -8,7 +8,7 @@
 use super::Sessions;
 use super::ages::Ages;
 use super::enter::CONCURRENCY;
-use super::leave::Departure;
+use super::local::Departure;
 use crate::telemetry::history::End;
 use crate::telemetry::usage;
 use crate::timeouts;

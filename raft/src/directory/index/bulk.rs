@@ -76,6 +76,9 @@ impl Indexes {
         for (&id, &until) in &image.access.awaited {
             indexes.moved(Due::Awaited(id), None, Some(until));
         }
+        for (&(_, id), restart) in &image.access.restarts {
+            indexes.moved(Due::Restart(id), None, Some(restart.due));
+        }
         for (&id, &until) in &image.lost {
             indexes.moved(Due::Lost(id), None, Some(until));
         }

@@ -17,5 +17,6 @@ mod placement;
 mod ranking;
 mod rules;
 mod script;
+mod terms;
 mod turns;
 mod users;

@@ -36,13 +36,14 @@ const ENDS: [EndReason; 10] = [
     EndReason::QueueFull,
 ];
 
-const DRAINS: [DrainReason; 6] = [
+const DRAINS: [DrainReason; 7] = [
     DrainReason::Health,
     DrainReason::Sidecar,
     DrainReason::Operator,
     DrainReason::NoLink,
     DrainReason::Key,
     DrainReason::Restart,
+    DrainReason::Spent,
 ];
 
 const REFUSALS: [AttachRefusal; 6] = [
@@ -202,6 +203,14 @@ fn commands() -> Vec<Command> {
             }),
             after_ms: 2_000,
         },
+        super::terms::admit(9, 5_000, crate::directory::command::Recycling::On),
+        Command::Interrupt { id },
+        Command::OpenKeepingNamed(Box::new(crate::directory::command::RankedOpen {
+            open: plain_open(),
+            options: OpenOptions::default(),
+            ranking: ranking(&[], &[2]),
+            trial: None,
+        })),
     ]
 }
 

@@ -6,7 +6,13 @@ use crate::directory::queue::QUEUE_TENANT_MAX;
 use crate::machine::{Machine, reborn};
 use pontoon_proto::format::FORMAT;
 
-fn open_as(world: &mut World, tenant: u64, owner: u8, limit: Option<u32>, number: u64) -> Reply {
+pub(super) fn open_as(
+    world: &mut World,
+    tenant: u64,
+    owner: u8,
+    limit: Option<u32>,
+    number: u64,
+) -> Reply {
     let owner = Owner([owner; 16]);
     let options = OpenOptions {
         user: Some(User { owner, limit }),

@@ -11,6 +11,7 @@ use http::header::{
 use http::uri::{Authority, Scheme};
 use http::{HeaderMap, Method, Request, Uri, Version, request};
 use pontoon_proto::cookies;
+use pontoon_proto::head::KEEPALIVE;
 use pontoon_proto::head::{
     API_KEY, CREDENTIAL, Head, REQUEST_ID, SESSION_NAME, SESSION_OPTIONAL, TIMEOUT, WORKER,
     X_API_KEY, grpc_timeout,
@@ -237,7 +238,13 @@ pub(crate) fn is_ours(name: &str) -> bool {
     let canonical = with_hyphens(name);
     matches!(
         &*canonical,
-        REQUEST_ID | SESSION_NAME | SESSION_OPTIONAL | CREDENTIAL | WORKER | "forwarded"
+        REQUEST_ID
+            | SESSION_NAME
+            | SESSION_OPTIONAL
+            | CREDENTIAL
+            | WORKER
+            | KEEPALIVE
+            | "forwarded"
     ) || canonical.starts_with("x-forwarded-")
         || canonical.starts_with("nvcf-")
             && (canonical != name || introduction::NAMES.contains(&name))

@@ -2,7 +2,7 @@
 
 use super::locate::{CallError, Lookup};
 use crate::session::SessionService;
-use http::{Method, request};
+use http::{HeaderMap, Method, request};
 use pontoon_proto::head::{Head, KEEPALIVE, Wanted};
 use pontoon_proto::id::RequestId;
 use std::time::Duration;
@@ -65,6 +65,16 @@ impl<J: SessionService> Lookup<'_, J> {
             Ok(Some(id))
         } else {
             Err(self.not_found(&[id], false).await)
+        }
+    }
+
+    /// Rejects a call with a token for a name if the session with its id has ended, before it runs in the name's next one.
+    pub(crate) async fn check_name(&self, headers: &HeaderMap) -> Result<(), CallError> {
+        match Head::read(headers).session {
+            Wanted::Named(id) if !self.has_name(id).await? => {
+                Err(self.not_found(&[id], false).await)
+            }
+            _ => Ok(()),
         }
     }
 

@@ -34,7 +34,7 @@ pub(super) struct Placement {
     pub(super) ranking: Ranking,
     pub(super) trial: Option<WorkerId>,
     /// Another site has an unused slot, so no named session may be preempted (C-SCH-2).
-    pub(super) spares_names: bool,
+    pub(super) keeps_named: bool,
 }
 
 /// The opens that have left this node's lines, and that the replicas don't show yet.
@@ -218,7 +218,7 @@ impl Site {
             avoid: self.http1.clone(),
             ranking: self.ranking(),
             trial,
-            spares_names: false,
+            keeps_named: false,
         }
     }
 
@@ -384,7 +384,7 @@ impl Sessions {
         let mut rivals = Rivals::default();
         sites.iter().for_each(|site| site.add_to(&mut rivals));
         let can_spare = catalog.format() >= SPARED_NAMES_FORMAT;
-        let spares_names = |site: &Site| {
+        let keeps_named = |site: &Site| {
             can_spare
                 && sites
                     .iter()
@@ -392,7 +392,7 @@ impl Sessions {
         };
         let slots = sites.iter().flat_map(|site| {
             let freeing = self.0.leaves.freeing(site.region, site.version.id) as u32;
-            let is_usable = freeing > 0 || !spares_names(site) || site.has_slot_besides_names();
+            let is_usable = freeing > 0 || !keeps_named(site) || site.has_slot_besides_names();
             site.slots(freeing, rivals)
                 .into_iter()
                 .filter(move |_| is_usable)
@@ -417,7 +417,7 @@ impl Sessions {
         let trial = worker.filter(|_| best.tier == Tier::Trial);
         Ok(Some(if has_rankings {
             Placement {
-                spares_names: spares_names(site),
+                keeps_named: keeps_named(site),
                 ..site.placement(false, trial)
             }
         } else {

@@ -40,6 +40,15 @@ const BLOCKED_FOR: Duration = Duration::from_millis(500);
 /// The maximum number of opens that leave a queue per check, which keeps a check cheap.
 const MOVE_MAX: usize = 256;
 
+/// How an open has left its queue.
+pub(super) enum Dequeued {
+    Bound(Binding),
+    /// A slot is free elsewhere, its version may no longer run in this region, or a failed worker needs a trial.
+    Retry,
+    /// This queue would serve it sooner.
+    Move(SiteId),
+}
+
 /// The free slots that a queued open sees in other regions, and in other versions in its own region.
 #[derive(Default)]
 struct Elsewhere {
@@ -63,15 +72,13 @@ async fn catch_up(group: &Group<Directory>, within: Duration) -> bool {
 }
 
 impl OpenGuard<'_> {
-    /// Waits until the queue has bound this open. The inner error means that it has left the queue: for the one that the error names,
-    /// or because a slot is free elsewhere, its version may no longer run in this region, or a failed worker needs a trial. The wait
-    /// may extend the request's deadline.
+    /// Waits until this open leaves the queue. The wait may extend the request's deadline.
     pub(super) async fn wait_in_queue(
         &mut self,
         request: &mut CallRequest,
         region: RegionId,
         version: VersionId,
-    ) -> Result<Result<Binding, Option<SiteId>>, Fault> {
+    ) -> Result<Dequeued, Fault> {
         let mut free_since = None;
         let mut first_since = None;
         let mut blocked_since = None;
@@ -82,7 +89,7 @@ impl OpenGuard<'_> {
             let health_changed = health.changed.notified();
             let state = self.group.state();
             if let Some(binding) = state.session(self.id).and_then(|session| session.binding()) {
-                return Ok(Ok(binding));
+                return Ok(Dequeued::Bound(binding));
             }
             match state.ended(self.id) {
                 None => {}
@@ -97,7 +104,7 @@ impl OpenGuard<'_> {
                 // Removed from the queue, because this node was declared lost.
                 Some(_) => {
                     self.abandon(RetryReason::NoSlot);
-                    return Ok(Err(None));
+                    return Ok(Dequeued::Retry);
                 }
             }
             let sites = self.sessions.sites(request);
@@ -171,7 +178,7 @@ impl OpenGuard<'_> {
                 || faster.is_some()
             {
                 self.cancel(request, RetryReason::NoSlot).await?;
-                return Ok(Err(faster));
+                return Ok(faster.map_or(Dequeued::Retry, Dequeued::Move));
             }
             let nap = if state.is_among_first(self.id, FIRST) {
                 POLL_INTERVAL_FIRST

@@ -1,7 +1,7 @@
 //! Gives an open that waits in one queue its turn in those of other regions and versions (C-SCH-4).
 //!
 //! A slot that has waiting opens is never seen free, so [`super::queue`] would not move an open there. Instead, the open counts the
-//! slots that change hands at each site, and moves to a queue that would serve it much sooner. It joins that queue at the end.
+//! sessions that end at each site, and moves to a queue that would serve it much sooner. It joins that queue at the end.
 
 use super::placement::{Site, SiteId};
 use crate::admission::CallRequest;
@@ -47,7 +47,7 @@ impl Turnover {
 struct Progress {
     /// The opens that would be served before it.
     ahead: usize,
-    /// The slots that have changed hands during its wait.
+    /// The sessions that have ended during its wait.
     served: usize,
 }
 
