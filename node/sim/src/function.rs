@@ -76,6 +76,27 @@ impl Function {
         }
     }
 
+    /// The same version, called with a new client key for this subject.
+    pub async fn for_user(&self, cluster: &Cluster, subject: &str) -> Function {
+        let key = cluster
+            .admin(&[
+                "key",
+                "create",
+                "--kind",
+                "client",
+                "--tenant",
+                &self.tenant,
+                "--subject",
+                subject,
+            ])
+            .await;
+        Function {
+            bearer: format!("Bearer {}", text(&key["secret"])),
+            key_id: text(&key["key"]["id"]),
+            ..self.clone()
+        }
+    }
+
     /// The headers of a call to this version, followed by `more`.
     pub fn headers<'a>(&'a self, more: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
         let own = [

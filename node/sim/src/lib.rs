@@ -9,6 +9,7 @@
 mod backup;
 mod client;
 mod cluster;
+mod connect;
 mod function;
 mod http1;
 mod log;
@@ -22,6 +23,7 @@ mod worker;
 pub use backup::Backup;
 pub use client::{Call, Client, Connection, Response};
 pub use cluster::Cluster;
+pub use connect::Connect;
 pub use function::Function;
 pub use log::current_log;
 pub use machine::{Exit, Machine, Process};
@@ -29,7 +31,7 @@ pub use network::{Cut, Firewall, Network, TcpConnection, Traffic};
 pub use node::{Node, WrapTransport};
 pub use sidecar::Sidecar;
 pub use sim::{Sim, run, simulate};
-pub use worker::{Condition, ECHO, Received, SUM, Worker};
+pub use worker::{Condition, ECHO, Lifetime, Received, SUM, Worker};
 
 use std::time::Duration;
 

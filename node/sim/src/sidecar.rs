@@ -94,11 +94,13 @@ impl Sidecar {
         let words = ["sidecar"]
             .into_iter()
             .chain(defaults)
-            .chain(flags.iter().copied());
+            .chain(flags.iter().copied().filter(|flag| *flag != "--recycle"));
         let Command { mut options } =
             Command::try_parse_from(words).unwrap_or_else(|error| panic!("{error}"));
         // The environment of the test must not matter.
         options.ca_file = None;
+        // There are no child processes, so `--on-end` stands for the restart; see `Worker::set_restart_time`.
+        options.recycle = flags.contains(&"--recycle");
 
         let process = worker
             .machine()

@@ -14,6 +14,7 @@ use hyper::body::{Frame, Incoming};
 use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
+use pontoon_net::clock;
 use pontoon_net::socket::TcpListener;
 use pontoon_net::tasks::{self, Executor, Kind};
 use pontoon_proto::head::REQUEST_ID;
@@ -21,6 +22,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Adds the number in the request to the session's sum, and responds with the JSON `{"worker", "session", "sum"}`.
@@ -51,6 +53,15 @@ pub struct Received {
     pub session: String,
     /// Its headers.
     pub headers: HeaderMap,
+}
+
+/// A session, as its worker has seen it.
+#[derive(Clone, Debug, Default)]
+pub struct Lifetime {
+    /// The time of its first call.
+    pub began: Option<Instant>,
+    /// The time and the reason of its end.
+    pub ended: Option<(Instant, String)>,
 }
 
 /// The state of a worker's engine. Its health check passes in each.
@@ -85,6 +96,9 @@ struct State {
     received: Vec<Received>,
     /// The ids and reasons that the sidecar has posted.
     ended: Vec<(String, String)>,
+    lifetimes: BTreeMap<String, Lifetime>,
+    restart_time: Duration,
+    restarts_until: Option<Instant>,
     in_flight: usize,
     peak: usize,
     released: CancellationToken,
@@ -174,6 +188,16 @@ impl Worker {
         self.state.lock().ended.clone()
     }
 
+    /// All sessions so far, by their ids.
+    pub fn lifetimes(&self) -> BTreeMap<String, Lifetime> {
+        self.state.lock().lifetimes.clone()
+    }
+
+    /// Makes [`Worker::HEALTH`] fail for this long after the end of each session, like a process that `--recycle` has restarted.
+    pub fn set_restart_time(&self, time: Duration) {
+        self.state.lock().restart_time = time;
+    }
+
     /// The number of calls in flight.
     pub fn in_flight(&self) -> usize {
         self.state.lock().in_flight
@@ -227,15 +251,23 @@ impl Worker {
             SUM | ECHO => return self.call(request).await,
             path if path.starts_with("/inference.") => return self.call(request).await,
             Self::HEALTH if self.state.lock().is_unhealthy => StatusCode::SERVICE_UNAVAILABLE,
+            Self::HEALTH if self.state.lock().restarts_until > Some(clock::now()) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             Self::HEALTH => StatusCode::OK,
             Self::ENDED => {
                 let body = request.into_body().collect().await?.to_bytes();
                 let ended: Value = serde_json::from_slice(&body).expect("JSON");
                 let field = |name| ended[name].as_str().expect("a string").to_owned();
-                self.state
-                    .lock()
+                let mut state = self.state.lock();
+                state.ended.push((field("request_id"), field("reason")));
+                state
+                    .lifetimes
+                    .entry(field("request_id"))
+                    .or_default()
                     .ended
-                    .push((field("request_id"), field("reason")));
+                    .get_or_insert((clock::now(), field("reason")));
+                state.restarts_until = Some(clock::now() + state.restart_time);
                 StatusCode::NO_CONTENT
             }
             _ => StatusCode::NOT_FOUND,
@@ -261,6 +293,12 @@ impl Worker {
                 session: session.clone(),
                 headers: parts.headers.clone(),
             });
+            state
+                .lifetimes
+                .entry(session.clone())
+                .or_default()
+                .began
+                .get_or_insert_with(clock::now);
             state.in_flight += 1;
             state.peak = state.peak.max(state.in_flight);
             (state.released.clone(), state.condition)

@@ -12,7 +12,10 @@ use std::time::Duration;
 const WITHIN: Duration = Duration::from_secs(30);
 
 fn start(target: &Target, key: &str, flags: &[&str]) -> Process {
-    let mut command = Command::new(BINARY);
+    start_with(Command::new(BINARY), target, key, flags)
+}
+
+fn start_with(mut command: Command, target: &Target, key: &str, flags: &[&str]) -> Process {
     command.args([
         "connect",
         &format!("http://{}", target.address),
@@ -34,6 +37,10 @@ fn in_front(target: &Target) -> (Process, Target) {
         &target.world.key,
         &["--function", &target.world.function],
     );
+    listening(target, process)
+}
+
+fn listening(target: &Target, process: Process) -> (Process, Target) {
     let address = wait::until(WITHIN, "connect listens", || {
         let output = process.output();
         Some(
@@ -104,13 +111,22 @@ fn c_loc_1_c_loc_3_client_cannot_choose_or_end_the_session_which_ends_at_the_exi
         .with("access-control-request-method", "POST");
     assert_eq!(send(&local, preflight).status, 403);
 
+    // More lines than hyper accepts by default.
+    let many = (0..400).fold(TestRequest::new("GET", "/"), |request, _| {
+        request.with("x-many", "1")
+    });
+    assert_eq!(send(&local, many).status, 200);
+
     process.signal(Signal::TERM);
     assert!(process.wait(WITHIN).success());
     assert_eq!(
         send(&target, target.ask("GET", "/").with("nvcf-reqid", &id)).status,
         404
     );
-    assert_eq!(process.output().lines().count(), 1, "{}", process.output());
+    assert_eq!(
+        Vec::from_iter(process.output().lines().skip(1)),
+        [format!("In session {id}")]
+    );
 }
 
 #[test]
@@ -144,5 +160,48 @@ fn c_loc_1_start_fails_with_the_fix_and_without_the_credential() {
             status.code() == Some(code) && output.contains(advice) && !output.contains("pnt_"),
             "{status}: {output}"
         );
+    }
+}
+
+#[test]
+fn c_loc_1_sighup_is_an_exit_unless_it_was_ignored_at_the_start() {
+    let target = Target::shared(HttpVersion::H1);
+    for (script, is_ignored) in [("", false), ("trap '' HUP;", true)] {
+        let mut command = Command::new("env");
+        command.args([
+            "--default-signal=HUP",
+            "sh",
+            "-c",
+            &format!(r#"{script} exec "$@""#),
+            "sh",
+            BINARY,
+        ]);
+        let (process, local) = listening(
+            &target,
+            start_with(
+                command,
+                &target,
+                &target.world.key,
+                &["--function", &target.world.function],
+            ),
+        );
+        let session = || {
+            run(ask(&local, &TestRequest::new("GET", "/")))
+                .expect("a response")
+                .session()
+                .expect("an id")
+        };
+        let id = session();
+        process.signal(Signal::HUP);
+        if is_ignored {
+            assert_eq!(session(), id);
+            process.signal(Signal::TERM);
+        }
+        assert!(process.wait(WITHIN).success());
+        let resumed = run(ask(
+            &target,
+            &target.ask("GET", "/").with("nvcf-reqid", &id),
+        ));
+        assert_eq!(resumed.expect("a response").status, 404);
     }
 }

@@ -1,71 +1,36 @@
 //! Tests that a client without metadata keeps its session through `pontoon connect`, while nodes fail (C-LOC).
 
 use crate::calls::session_tokens::mint;
-use crate::calls::support::{Fixture, NO_SESSION, ONE_NODE};
-use clap::Parser;
-use pontoon_sim::{Client, Connection, ECHO, Exit, Function, Process, millis, run, secs};
+use crate::calls::support::{Fixture, NO_SESSION, NO_WORKER, ONE_NODE};
+
+use pontoon_sim::{Client, Connect, ECHO, Function, SUM, Sidecar, Worker, millis, run, secs};
 use tonic::Code;
 
-#[derive(Parser)]
-struct Command {
-    #[command(flatten)]
-    options: pontoon_connect::Options,
-}
+/// `pontoon connect` on a machine of its own, for all nodes.
+pub(super) struct Local(Connect);
 
-/// `pontoon connect` for a name with all nodes' addresses, and a client on its machine.
-struct Local {
-    process: Process,
-    client: Client,
+impl std::ops::Deref for Local {
+    type Target = Connect;
+
+    fn deref(&self) -> &Connect {
+        &self.0
+    }
 }
 
 impl Local {
-    async fn start(fixture: &Fixture, function: &Function, name: &str, flags: &[&str]) -> Local {
-        let sim = &fixture.sim;
-        sim.network().set_name(
-            "gw.test",
-            &Vec::from_iter(fixture.nodes.iter().map(|node| node.ip())),
-        );
-        let file = fixture.file(name, function.bearer.trim_start_matches("Bearer "));
-        let words = [
-            "connect",
-            "http://gw.test:10081",
-            "--insecure",
-            "--allow-host=pontoon",
-            "--listen",
-            "15002",
-            "--function",
-            &function.function,
-            "--api-key-file",
-            &file,
-        ];
-        let Command { options } = Command::parse_from(words.iter().chain(flags));
-        let client = Client::on_machine(sim, name, &fixture.nodes[0].region);
-        let process = client.process.machine().process(&format!("{name}-connect"));
-        process.main(async {
-            let result = pontoon_connect::run(options, |line| tracing::info!("{line}")).await;
-            result.map_or_else(
-                |error| Exit {
-                    code: error.code as u8,
-                    text: error.text,
-                },
-                |()| Exit::default(),
-            )
-        });
-        sim.until("connect listens", async || {
-            process.log().contains("Listening").then_some(())
-        })
-        .await;
-        Local { process, client }
+    pub(super) async fn start(
+        fixture: &Fixture,
+        function: &Function,
+        name: &str,
+        flags: &[&str],
+    ) -> Local {
+        let client = Client::on_machine(&fixture.sim, name, &fixture.nodes[0].region);
+        let started =
+            Connect::start(&fixture.sim, &client, &fixture.nodes, function, name, flags).await;
+        Local(started.expect("connect listens"))
     }
 
-    async fn connect(&self) -> Connection {
-        self.client
-            .try_connect(([127, 0, 0, 1], 15002).into())
-            .await
-            .expect("a connection")
-    }
-
-    async fn add(&self, number: i64) -> pontoon_sim::Response {
+    pub(super) async fn add(&self, number: i64) -> pontoon_sim::Response {
         self.connect().await.sum(&[], number).await
     }
 }
@@ -90,7 +55,7 @@ fn c_loc_2_state_survives_random_failures_and_no_call_runs_twice() {
             )
             .await;
         let local = Local::start(&fixture, &function, "ada", &[]).await;
-        let mut sum = 0;
+        let mut sum = local.add(0).await.sum();
         for round in 0..12 {
             let entered = &fixture.sessions().await[0]["entered_at"][0];
             let node = fixture
@@ -134,11 +99,13 @@ fn c_loc_2_state_survives_random_failures_and_no_call_runs_twice() {
             let in_flight = in_flight.await;
             stream.close();
             let ended = stream.finish().await;
-            assert_eq!(
-                ended.is_ok(),
-                matches!(fault, 3 | 4),
-                "fault {fault}: {ended:?}"
-            );
+            let expected = match fault {
+                3 | 4 => Code::Ok,
+                // The node has lost the worker, and resets the stream.
+                5 => Code::Internal,
+                _ => Code::Unavailable,
+            };
+            assert_eq!(ended.code, expected, "fault {fault}: {ended:?}");
             match fault {
                 0 | 1 => drop(node.start()),
                 2 => node.process().resume(),
@@ -248,16 +215,15 @@ fn c_loc_1_concurrent_first_calls_share_one_wait_for_a_slot() {
         let function = fixture.create("sums", &["--wait", "20s"]).await;
         let local = Local::start(&fixture, &function, "ada", &[]).await;
         for response in futures::future::join_all((0..4).map(|_| local.add(1))).await {
-            assert!(
-                response.code == Code::DeadlineExceeded && response.elapsed < secs(21),
-                "{response:?}"
-            );
+            assert!(response.elapsed < secs(21), "{response:?}");
+            response.assert_error(Code::DeadlineExceeded, NO_WORKER);
+            assert_eq!(response.header("x-pontoon-reason"), Some("no worker"));
         }
     });
 }
 
 #[test]
-fn c_loc_2_start_skips_a_node_without_a_quorum_and_resumes_are_no_usage() {
+fn c_loc_2_open_skips_a_node_without_a_quorum_and_resumes_are_no_usage() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &[("n1", "eu"), ("n2", "eu"), ("n3", "eu")]).await;
         let (function, sidecar) = fixture.serve("sums", &["--grace", "60s"]).await;
@@ -265,6 +231,7 @@ fn c_loc_2_start_skips_a_node_without_a_quorum_and_resumes_are_no_usage() {
         sim.network().partition(&ips[..1], &ips[1..]);
         sim.advance(secs(15)).await;
         let local = Local::start(&fixture, &function, "ada", &[]).await;
+        assert_eq!(local.add(0).await.sum(), 0);
         sim.network().heal();
         for is_isolated in [true, false] {
             sim.network()
@@ -343,11 +310,15 @@ fn c_loc_2_token_for_a_name_keeps_its_session_beside_a_stateless_version() {
             second.process.log()
         );
         // A rival would take the slot of a session that is no longer resumed.
-        let rival = fixture.client.connect(&fixture.nodes[0]).await;
-        let _waiting = rival.start(ECHO, &old.headers(&[]));
         sim.advance(secs(120)).await;
+        assert_eq!(fixture.post(0, &old.headers(&[])).await.status, 504);
         assert_eq!(first.add(1).await.sum(), 41);
         assert_eq!(second.add(1).await.sum(), 42);
+
+        // No call runs in the name's next session before its client knows of the loss.
+        fixture.end_session(&second.add(0).await.session()).await;
+        first.add(1).await.assert_error(Code::NotFound, NO_SESSION);
+        assert_eq!(first.add(0).await.sum(), 0);
     });
 }
 
@@ -375,5 +346,182 @@ fn c_loc_1_keeps_the_session_of_a_function_that_was_stateless_at_its_start() {
         sim.advance(secs(10)).await;
         assert_eq!(local.add(2).await.sum(), 42);
         assert_eq!(named.add(1).await.sum(), 8);
+    });
+}
+
+#[test]
+fn c_loc_1_only_a_call_that_still_waits_gets_a_session() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let function = fixture.create("sums", &["--protect", "8h"]).await;
+        let local = Local::start(&fixture, &function, "ada", &[]).await;
+        let cancelled = local.connect().await.sum(&[], 1);
+        sim.advance(secs(1)).await;
+        drop(cancelled);
+        let _sidecar = fixture.attach(&function, "late").await;
+        let _unused = Local::start(&fixture, &function, "bob", &["--session", "room"]).await;
+        sim.advance(secs(10)).await;
+        assert_eq!(fixture.sessions().await.len(), 0);
+
+        let session = local.add(1).await.session();
+        assert!(
+            local
+                .process
+                .log()
+                .contains(&format!("In session {session}"))
+        );
+    });
+}
+
+#[test]
+fn c_abs_4_exit_leaves_a_session_that_the_credential_has_selected() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (personal, _one) = fixture
+            .serve("personal", &["--session-key", "subject"])
+            .await;
+        let (rooms, _other) = fixture.serve("rooms", &["--slots", "2"]).await;
+        let minter = fixture.with_key(&rooms, &["--may-mint"]).await;
+        let by_name = mint(
+            &fixture,
+            &minter,
+            "ada",
+            serde_json::json!({"name": "room"}),
+        )
+        .await;
+        let own = mint(&fixture, &minter, "bob", serde_json::Value::Null).await;
+        for (name, function, left) in [("a", &own, 0), ("b", &personal, 1), ("c", &by_name, 2)] {
+            let local = Local::start(&fixture, function, name, &[]).await;
+            assert!(local.add(1).await.is_ok());
+            local.process.terminate();
+            local.process.exited().await;
+            assert_eq!(fixture.sessions().await.len(), left, "{name}");
+        }
+    });
+}
+
+#[test]
+fn c_abs_4_sleeping_laptop_keeps_its_slot_for_the_window_and_protection_of_its_version() {
+    for flag in ["--protect", "--window"] {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &ONE_NODE).await;
+            let (function, _sidecar) = fixture
+                .serve("sums", &["--slots", "1", flag, "4m", "--wait", "200s"])
+                .await;
+            let local = Local::start(&fixture, &function, "ada", &[]).await;
+            assert_eq!(local.add(40).await.sum(), 40);
+            local.process.pause();
+            assert_eq!(
+                fixture.post(0, &function.headers(&[])).await.status,
+                504,
+                "{flag}"
+            );
+            local.process.resume();
+            sim.advance(secs(1)).await;
+            assert_eq!(local.add(2).await.sum(), 42);
+        });
+    }
+}
+
+#[test]
+fn c_abs_4_idle_session_delays_a_stopping_sidecar_only_by_its_idle_time_and_window() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let function = fixture.create("sums", &[]).await;
+        let sidecar = Sidecar::start(
+            &fixture.cluster,
+            &function,
+            &Worker::start(&sim, "gpu", "eu"),
+            &["--drain-timeout", "900"],
+        );
+        let local = Local::start(&fixture, &function, "ada", &[]).await;
+        assert!(local.add(1).await.is_ok());
+        sidecar.process.terminate();
+        sim.advance(secs(50)).await;
+        assert!(!local.process.log().contains("is lost"));
+        sim.within(secs(20), "the sidecar exits", async || {
+            sidecar.process.exit()
+        })
+        .await;
+    });
+}
+
+#[test]
+fn c_loc_2_poll_does_not_hide_the_loss_from_another_connection() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (function, _sidecar) = fixture.serve("sums", &[]).await;
+        let local = Local::start(&fixture, &function, "ada", &[]).await;
+        let program = local.connect().await;
+        fixture
+            .end_session(&program.sum(&[], 40).await.session())
+            .await;
+        local.add(0).await.assert_error(Code::NotFound, NO_SESSION);
+        assert!(local.add(0).await.is_ok());
+
+        program
+            .sum(&[], 2)
+            .await
+            .assert_error(Code::NotFound, NO_SESSION);
+        assert_eq!(program.sum(&[], 2).await.sum(), 2);
+    });
+}
+
+/// Both clients are on one machine, so they have the same gaps. The direct one is told its session's id.
+#[test]
+fn c_loc_2_calls_that_survive_gaps_directly_survive_them_through_connect() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (function, _sidecar) = fixture.serve("sums", &["--slots", "2"]).await;
+        let local = Local::start(&fixture, &function, "ada", &[]).await;
+        let laptop = local.process.machine().ip();
+        let session = fixture.open(0, &function.headers(&[])).await.id();
+        let mut survived_long_gaps = 0;
+        for _ in 0..30 {
+            let gap = millis(sim.below(24_000) as u64);
+            let delays = [(); 3].map(|()| {
+                (
+                    millis(sim.below(30_000) as u64),
+                    sim.below(30_000).to_string(),
+                )
+            });
+            let connections = [
+                local.client.connect(&fixture.nodes[0]).await,
+                local.connect().await,
+            ];
+            let headers = [function.headers(&[("nvcf-reqid", &session)]), Vec::new()];
+            let client = async |way: usize| {
+                let mut stream = connections[way].start(ECHO, &headers[way]);
+                assert!(stream.exchange("before").await.is_some());
+                let calls = delays.iter().map(async |(start, delay)| {
+                    sim.advance(*start).await;
+                    let headers = [&headers[way][..], &[("x-delay-ms", delay)]].concat();
+                    connections[way].unary(SUM, &headers, "1").await.is_ok()
+                });
+                let mut outcomes = futures::future::join_all(calls).await;
+                outcomes.push(stream.exchange("after").await.is_some());
+                outcomes
+            };
+            let outage = async {
+                sim.advance(millis(100 + sim.below(20_000) as u64)).await;
+                sim.network().set_isolated(laptop, true);
+                sim.advance(gap).await;
+                sim.network().set_isolated(laptop, false);
+            };
+            let (direct, through, ()) = tokio::join!(client(0), client(1), outage);
+            let is_worse = direct
+                .iter()
+                .zip(&through)
+                .any(|(direct, through)| direct > through);
+            assert!(
+                !is_worse,
+                "after a gap of {gap:?}: {direct:?} directly, but {through:?}"
+            );
+            survived_long_gaps += usize::from(gap > secs(12) && !direct.contains(&false));
+            // The node closes the idle connection of `connect`, so that its pings on the next two are in phase.
+            drop(connections);
+            sim.advance(secs(45)).await;
+        }
+        assert!(survived_long_gaps > 0);
     });
 }

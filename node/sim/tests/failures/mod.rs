@@ -17,6 +17,7 @@ mod node_loss;
 mod pauses;
 mod quorum_loss;
 mod region_loss;
+mod reservations;
 mod restore;
 mod second_cluster;
 mod session_ends;

@@ -57,6 +57,13 @@ impl RequestHeaders {
         Ok(Self(text))
     }
 
+    /// The value of a header whose name is in lower case.
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
+        self.0
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+    }
+
     /// The path with its query.
     pub(super) fn path(&self) -> &str {
         self.0.split(' ').nth(1).unwrap_or_default()

@@ -1,4 +1,4 @@
-//! Tests that sidecars reach the nodes through nginx and HAProxy, with the configurations of `docs/guides/worker-networks.md`
+//! Tests that sidecars and `pontoon connect` reach the nodes through nginx and HAProxy, with the configurations of `docs/guides/worker-networks.md`
 //! (K-CON-5).
 
 use super::fixtures::{RequestHeaders, TIMEOUT, listen, respond};
@@ -7,8 +7,11 @@ use crate::support::member::free;
 use crate::support::process::Process;
 use crate::support::worker::{Function, Sidecar, attached};
 use crate::support::{cli, raw, skipped, turn, wait};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use std::fs;
-use std::io::BufReader;
+use std::io::{self, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -18,6 +21,66 @@ const PAGE: &str = include_str!("../../../../docs/guides/worker-networks.md");
 /// A response of many WebSocket frames.
 fn body() -> String {
     (0..30_000).map(|number| format!("{number} ")).collect()
+}
+
+fn echo_websocket(mut stream: BufReader<TcpStream>, key: &str) -> io::Result<()> {
+    let hash = digest(
+        &SHA1_FOR_LEGACY_USE_ONLY,
+        format!("{key}258EAFA5-E914-47DA-95CA-C5AB0DC85B11").as_bytes(),
+    );
+    let accept = BASE64_STANDARD.encode(hash);
+    let mut output = stream.get_ref().try_clone()?;
+    write!(
+        output,
+        "HTTP/1.1 101 Switching\r\nconnection: upgrade\r\nupgrade: websocket\r\nsec-websocket-accept: {accept}\r\n\r\n"
+    )?;
+    io::copy(&mut stream, &mut output).map(drop)
+}
+
+/// Sends a request and a WebSocket through `pontoon connect` and an ingress (C-LOC-1).
+fn call_through_connect(port: &str, function: &Function, ca: &Path, folder: &Path) {
+    let address = free();
+    let mut command = Command::new(PONTOON);
+    command.args([
+        "connect",
+        &format!("https://127.0.0.1:{port}"),
+        "--listen",
+        &address,
+        "--function",
+        &function.function,
+    ]);
+    command.arg("--ca-file").arg(ca).env(
+        "PONTOON_API_KEY",
+        function.bearer.trim_start_matches("Bearer "),
+    );
+    let connect = Process::start(&format!("connect-{port}"), folder, &mut command);
+    wait::until(TIMEOUT, "connect listens", || {
+        assert!(connect.ended().is_none(), "{}", connect.output());
+        connect.output().contains("Listening").then_some(())
+    });
+    let mut client = Command::new("curl");
+    assert!(cli::run(client.args(["-sS", "--noproxy", "*", &address])) == body());
+
+    let mut socket = BufReader::new(TcpStream::connect(&address).expect("a connection"));
+    socket
+        .get_ref()
+        .set_read_timeout(Some(TIMEOUT))
+        .expect("a socket");
+    let upgrade = "GET / HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
+ sec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
+    socket
+        .get_mut()
+        .write_all(upgrade.as_bytes())
+        .expect("a request");
+    let response = RequestHeaders::read(&mut socket).expect("a response");
+    assert_eq!(
+        response.get("sec-websocket-accept"),
+        Some("s3pPLMBiTxaQ9kYGzzhZRbK+xOo=")
+    );
+    socket.get_mut().write_all(b"echo").expect("a message");
+    let mut echo = [0; 4];
+    socket.read_exact(&mut echo).expect("an echo");
+    assert_eq!(&echo, b"echo");
 }
 
 /// Creates the certificate of the ingress for `localhost` and 127.0.0.1. Returns its CA, which is not the cluster's.
@@ -118,8 +181,10 @@ fn k_con_5_sidecars_serve_through_the_documented_ingresses() {
     let public_ca = issue_site_certificate(&folder);
     let worker = listen(|stream| {
         let mut stream = BufReader::new(stream);
-        RequestHeaders::read(&mut stream)?;
-        respond(stream.get_mut(), 200, &body())
+        match RequestHeaders::read(&mut stream)?.get("sec-websocket-key") {
+            Some(key) => echo_websocket(stream, key),
+            None => respond(stream.get_mut(), 200, &body()),
+        }
     });
     let function = Function::create(&cluster, "ingress", &["--slots", "16"]);
     let sidecar = |name: &str, nodes: &str, function: &Function| {
@@ -161,6 +226,7 @@ fn k_con_5_sidecars_serve_through_the_documented_ingresses() {
             client.args(["-H", &format!("{name}: {value}")]);
         }
         assert!(cli::run(client.arg(format!("https://127.0.0.1:{port}/"))) == body());
+        call_through_connect(&port, &function, &public_ca, &folder);
         running.push((process, ingress, port));
     }
     assert!(
