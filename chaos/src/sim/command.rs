@@ -49,6 +49,9 @@ pub struct Options {
     /// Run only lost quorums, unusable and damaged disks, and restores, on one to three nodes
     #[arg(long, conflicts_with_all = ["bug", "pool", "names", "detours"])]
     pub outages: bool,
+    /// Run only users who pause, sleep and return, on full pools with weights, --recycle and restarts of nodes
+    #[arg(long, conflicts_with_all = ["bug", "pool", "names", "detours", "outages"])]
+    pub sessions: bool,
     /// Print the log of all processes to stderr, with a filter such as info,pontoon_proxy=debug
     #[arg(long, requires = "seed", conflicts_with = "seeds")]
     pub log: Option<String>,
@@ -107,6 +110,7 @@ fn run_in_process(seed: u64, options: &Options) -> Result<Verdict, Error> {
         names,
         detours,
         outages,
+        sessions,
         ..
     } = *options;
     let run = move || {
@@ -114,6 +118,8 @@ fn run_in_process(seed: u64, options: &Options) -> Result<Verdict, Error> {
             super::run_scenario(seed, shared, super::pool::check_alone)
         } else if names {
             super::run_scenario(seed, shared, super::names::check)
+        } else if sessions {
+            super::run_scenario(seed, shared, super::sessions::check)
         } else if detours {
             super::run_scenario(seed, shared, super::detours::check_alone)
         } else if outages || (bug.is_none() && super::outages::is_drawn(seed)) {
@@ -181,6 +187,7 @@ fn arguments(seed: u64, options: &Options) -> Vec<String> {
     arguments.extend(options.names.then(|| "--names".to_owned()));
     arguments.extend(options.detours.then(|| "--detours".to_owned()));
     arguments.extend(options.outages.then(|| "--outages".to_owned()));
+    arguments.extend(options.sessions.then(|| "--sessions".to_owned()));
     arguments
 }
 
@@ -249,7 +256,11 @@ fn describe_summary(mut summary: Summary, options: &Options) -> (String, Vec<Str
     );
     let mut errors: Vec<String> = summary.failures.into_values().take(1).collect();
     if options.bug.is_none()
-        && !(options.pool || options.names || options.detours || options.outages)
+        && !(options.pool
+            || options.names
+            || options.detours
+            || options.outages
+            || options.sessions)
     {
         errors.extend(coverage.violations());
     }

@@ -50,16 +50,7 @@ pub(super) async fn check(world: &World, cluster: &Cluster) {
     let function = Function::create(cluster, "pool", &Vec::from_iter(flags.split(' '))).await;
     let mut users = Vec::new();
     for user in 0..plan.users.len() {
-        let command = format!(
-            "key create --kind client --tenant {} --subject user{user}",
-            function.tenant
-        );
-        let key = cluster.admin(&Vec::from_iter(command.split(' '))).await;
-        let bearer = format!("Bearer {}", key["secret"].as_str().unwrap_or_default());
-        users.push(Function {
-            bearer,
-            ..function.clone()
-        });
+        users.push(function.for_user(cluster, &format!("user{user}")).await);
     }
     let recorder = Recorder::default();
     let mut servers = Vec::new();
