@@ -9,7 +9,7 @@ use pontoon_net::clock;
 use pontoon_proto::id::WorkerId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -29,6 +29,8 @@ pub(crate) struct WorkerHealth {
     pub(super) seen: Mutex<Seen>,
     /// The number of consecutive 401 responses. It is outside `seen`, because each call resets it.
     unauthorized: AtomicU32,
+    /// It has closed an HTTP/1.1 connection after a streamed response without announcing that, as llama-server does.
+    pub(crate) closes_after_streams: AtomicBool,
 }
 
 /// The reports of a sidecar that is attached to this node, and the last events for any model.
@@ -53,6 +55,7 @@ impl WorkerHealth {
             models: Mutex::default(),
             seen: Mutex::default(),
             unauthorized: AtomicU32::new(0),
+            closes_after_streams: AtomicBool::new(false),
         }
     }
 

@@ -245,6 +245,9 @@ impl Driver {
             result = connection => Some(result),
         };
         let released = self.sender.strong_count() == 0 && !state.meter.is_finished();
+        if state.meter.is_finished() || matches!(ended, Some(Err(_))) {
+            state.note_worker_close();
+        }
         match ended {
             None => {}
             Some(Ok(())) if gone.is_cancelled() => {

@@ -6,6 +6,7 @@ use super::transport::Overrides;
 use crate::io::pipe::Reader;
 use crate::io::window::Held;
 use bytes::Bytes;
+use http::header::{CONNECTION, TRANSFER_ENCODING};
 use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;
@@ -260,6 +261,9 @@ impl Lease {
     async fn acquire(tunnel: &Tunnel, idle: &IdleSender) -> Option<Self> {
         idle.expire();
         let (mut sender, _) = idle.sender.lock().take()?;
+        if tunnel.state.is_about_to_close() {
+            return None;
+        }
         if !sender.is_ready() {
             // Boxed to keep the future of every call small.
             let ready = Box::pin(timeout(READY_TIMEOUT, sender.ready()));
@@ -285,8 +289,16 @@ impl Lease {
         is_stale || state.delivery.is_rejected()
     }
 
-    /// Applies the `keep-alive: timeout=N` of a response.
+    /// Applies the `keep-alive: timeout=N` of a response, and records whether it is a stream.
     pub(crate) fn note_keep_alive(&self, headers: &HeaderMap) {
+        let is_stream = headers.contains_key(TRANSFER_ENCODING)
+            && headers
+                .get(CONNECTION)
+                .is_none_or(|value| !value.as_bytes().eq_ignore_ascii_case(b"close"));
+        self.tunnel
+            .state
+            .has_streamed
+            .store(is_stream, Ordering::Relaxed);
         let seconds = headers.get(head::KEEP_ALIVE).and_then(|value| {
             let mut parameters = value.to_str().ok()?.split(',');
             parameters.find_map(|one| one.trim().strip_prefix("timeout=")?.parse::<u32>().ok())
@@ -320,6 +332,7 @@ impl Drop for Lease {
         self.tunnel.state.active.fetch_sub(1, Ordering::Relaxed);
         if let Some(sender) = self.sender.take()
             && !sender.is_closed()
+            && !self.tunnel.state.is_about_to_close()
             && let Some(idle) = self.tunnel.sender.http1()
         {
             *idle.sender.lock() = Some((sender, clock::now()));

@@ -50,6 +50,8 @@ pub(crate) struct TunnelState {
     pub(super) calls: AtomicU64,
     /// The number of calls in flight.
     pub(super) active: AtomicUsize,
+    /// Its latest HTTP/1.1 response is a stream, and has announced no close.
+    pub(super) has_streamed: AtomicBool,
     /// The trace of the first call that had one.
     pub(super) trace: OnceLock<Trace>,
 }
@@ -77,6 +79,7 @@ impl TunnelState {
             calls: AtomicU64::new(0),
             active: AtomicUsize::new(0),
             trace: OnceLock::new(),
+            has_streamed: AtomicBool::new(false),
         })
     }
 
@@ -141,6 +144,26 @@ impl TunnelState {
     /// The number of bytes that the worker had received when it closed a resumable tunnel.
     pub(crate) fn delivered(&self) -> Option<u64> {
         self.resumable.as_ref()?.delivered()
+    }
+
+    /// Records that the worker has closed the HTTP/1.1 connection.
+    pub(super) fn note_worker_close(&self) {
+        if let Some(worker) = self
+            .health
+            .get()
+            .filter(|_| self.has_streamed.load(Ordering::Relaxed))
+        {
+            worker.closes_after_streams.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether the worker is known to close the connection after its latest response.
+    pub(super) fn is_about_to_close(&self) -> bool {
+        self.has_streamed.load(Ordering::Relaxed)
+            && self
+                .health
+                .get()
+                .is_some_and(|worker| worker.closes_after_streams.load(Ordering::Relaxed))
     }
 
     /// Whether calls are in flight.
