@@ -9,7 +9,7 @@ use crate::Stop;
 use crate::credentials::{KEY_VARIABLE, TOKEN_VARIABLE};
 use pontoon_net::{clock, platform};
 use pontoon_proto::backoff::Backoff;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, kill_process};
 use std::ffi::OsString;
 use std::io;
 use std::process::ExitStatus;
@@ -141,7 +141,7 @@ impl Child {
     pub(crate) async fn stop(&mut self) {
         if let Some(mut child) = self.running.take() {
             let pid = child.id().and_then(|id| Pid::from_raw(id as i32));
-            let _or_gone = pid.map(|pid| kill_process(pid, Signal::TERM));
+            let _or_gone = pid.map(|pid| kill_process(pid, supervisor::STOP));
             if timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
                 let _or_gone = child.start_kill();
             }

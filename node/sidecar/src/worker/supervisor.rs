@@ -26,6 +26,12 @@ pub(crate) const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Set in the environment of a canary, whose start is not logged.
 pub(crate) const CANARY_VARIABLE: &str = "PONTOON_CANARY";
 
+/// Makes a supervisor stop its worker with SIGTERM. Not SIGTERM itself, which a batch system sends to all processes of a job.
+pub(crate) const STOP: Signal = Signal::ALARM;
+
+/// How much later than a worker its supervisor may get such a signal.
+const SIGNAL_LAG: Duration = Duration::from_millis(100);
+
 /// Makes a supervisor kill its worker and exit. Not SIGHUP, which operators send to every `pontoon` process to reload certificates.
 pub(crate) const ABORT: Signal = Signal::USR2;
 
@@ -42,17 +48,21 @@ pub(crate) fn own_command(name: &str, command: &[OsString]) -> Command {
     own
 }
 
-/// Runs a worker until it exits, SIGTERM stops it, or `parent` exits, and then kills its descendants. Returns the worker's exit
+/// Runs a worker until it exits, [`STOP`] stops it, or `parent` exits, and then kills its descendants. Returns the worker's exit
 /// code, as a shell would.
 ///
 /// # Errors
 ///
 /// If the worker could not be started.
 pub async fn supervise(parent: u32, command: &[OsString]) -> io::Result<u8> {
-    let _ignored = signal(SignalKind::hangup())?;
+    let _ignored = [
+        signal(SignalKind::hangup())?,
+        signal(SignalKind::interrupt())?,
+    ];
+    let mut terminated = signal(SignalKind::terminate())?;
     let [exits, stop, orphaned] = [
         SignalKind::child(),
-        SignalKind::terminate(),
+        SignalKind::from_raw(STOP.as_raw()),
         SignalKind::from_raw(ABORT.as_raw()),
     ]
     .map(signal);
@@ -70,8 +80,17 @@ pub async fn supervise(parent: u32, command: &[OsString]) -> io::Result<u8> {
     }
 
     let mut deadline = None;
+    let mut exit_code = None;
+    let mut is_job_ending = false;
+    let has_children = || !platform::children(std::process::id()).is_empty();
     let code = loop {
         if let Some(code) = reap(worker) {
+            exit_code = Some(code);
+            // A job's SIGTERM ends a start script immediately, while its server finishes calls.
+            is_job_ending =
+                has_children() && clock::within(SIGNAL_LAG, terminated.recv()).await.is_some();
+        }
+        if let Some(code) = exit_code.filter(|_| !is_job_ending || !has_children()) {
             break code;
         }
         tokio::select! {
@@ -95,8 +114,8 @@ pub async fn supervise(parent: u32, command: &[OsString]) -> io::Result<u8> {
 
 /// Reaps the children that have exited. Returns the exit code of `worker` if it is one of them.
 fn reap(worker: Pid) -> Option<i32> {
-    let mut exited = std::iter::from_fn(|| wait(WaitOptions::NOHANG).ok().flatten());
-    let (_, status) = exited.find(|(pid, _)| *pid == worker)?;
+    let exited = std::iter::from_fn(|| wait(WaitOptions::NOHANG).ok().flatten());
+    let (_, status) = exited.filter(|(pid, _)| *pid == worker).last()?;
     status
         .exit_status()
         .or_else(|| Some(128 + status.terminating_signal()?))

@@ -73,6 +73,16 @@ fn k_end_2_detached_job_ends_with_its_worker_its_supervisor_or_its_sidecar() {
 }
 
 #[test]
+fn k_end_2_server_outlives_its_script_after_a_sigterm_to_the_whole_job() {
+    let script = "sh -c 'trap \"sleep 1; echo finished 1; exit\" TERM; echo pids $0 $1 $$; tail -f /dev/null & wait' $PPID $$; :";
+    let sidecar = start(&mut Command::new(PONTOON), script);
+    for pid in printed(&sidecar, "pids ").into_iter().rev() {
+        send(pid, Signal::TERM);
+    }
+    assert_eq!(printed(&sidecar, "finished "), [1]);
+}
+
+#[test]
 fn k_end_2_supervisor_ignores_sighup() {
     let script = "trap 'echo stopped 1; exit' TERM; echo pids $PPID; tail -f /dev/null & wait";
     let sidecar = start(&mut Command::new(PONTOON), script);
