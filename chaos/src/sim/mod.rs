@@ -3,7 +3,8 @@
 //! A seed chooses the `deployment`, the load of the `clients`, the `faults`, the `cuts` of links and the actions of the
 //! `operator`. `consensus` and `replicas` check the nodes from inside during the run, `liveness` checks the recovery, and
 //! `history` checks what clients and workers have seen. Some runs end with a `pool` of workers under random load, or with `detours`. Runs for
-//! session `names`, for the lifetimes of `sessions` and for `outages` have a cluster of their own.
+//! session `names`, for the lifetimes of `sessions` and for `outages` have a cluster of their own. The second
+//! kind ends with graceful `stops` of workers.
 //! `command` runs many seeds, and `coverage` checks that they did enough.
 //! `docs/internals/simulation.md` lists the checks.
 
@@ -26,6 +27,7 @@ mod random;
 mod replicas;
 mod responses;
 mod sessions;
+mod stops;
 mod transport;
 mod world;
 

@@ -476,7 +476,10 @@ impl Check<'_> {
                     "wait until it is ready, or correct --health",
                 ))
             }
-            Verdict::Unsure(cause) | Verdict::Unreachable(cause) | Verdict::Dead(cause) => {
+            Verdict::Unsure(cause)
+            | Verdict::Unreachable(cause)
+            | Verdict::Stopped(cause)
+            | Verdict::Dead(cause) => {
                 let advice = "start the worker, or correct --worker and --health";
                 Err(FailedStep::new("health", cause, advice))
             }

@@ -10,6 +10,7 @@ use super::control::contact::Contact;
 use super::stateless::callers::Callers;
 use super::tunnel::attempts::{Attempt, Attempts};
 use crate::credentials::ServerKey;
+use futures::future::join_all;
 use std::sync::OnceLock;
 
 use super::control::quorum::Quorums;
@@ -54,6 +55,9 @@ pub(super) const LOCALHOST: &str = "localhost";
 /// The end reasons which mean that the session's slot was reassigned.
 const GIVEN_AWAY: [&str; 2] = ["preempted", "superseded"];
 
+/// The end reason of a session whose process no longer accepts connections. That may still finish its calls.
+const WORKER_LOST: &str = "worker_lost";
+
 /// Sends responses to the node that a message came from.
 pub(super) type Reply = mpsc::Sender<SidecarMessage>;
 
@@ -88,6 +92,7 @@ pub(super) struct WorkerIncarnation {
     /// The key of the worker's server, as of this incarnation's start.
     pub(super) server_key: Option<String>,
     started: Instant,
+    drain_deadline: OnceLock<Instant>,
     /// The catalog incarnation that its fences belong to.
     catalog_incarnation: OnceLock<Bytes>,
     routes: Mutex<Routes>,
@@ -199,6 +204,7 @@ impl WorkerIncarnation {
             callers: Callers::default(),
             links: Links::default(),
             started: clock::now(),
+            drain_deadline: OnceLock::new(),
             catalog_incarnation: OnceLock::new(),
             routes: Mutex::default(),
             quorums: Mutex::default(),
@@ -246,7 +252,7 @@ impl WorkerIncarnation {
                 "a process of the worker has exited, and its sessions with it"
             );
             for (id, _) in &lost {
-                self.end(*id, "worker_lost");
+                self.end(*id, WORKER_LOST);
             }
             self.status.send_modify(|status| status.lost.extend(lost));
         }
@@ -310,6 +316,13 @@ impl WorkerIncarnation {
         }
         state.succession = Succession::Unspecified;
         true
+    }
+
+    /// The end of `--drain-timeout`, which the first call starts.
+    pub(super) fn drain_deadline(&self) -> Instant {
+        *self
+            .drain_deadline
+            .get_or_init(|| clock::now() + self.settings.drain_timeout)
     }
 
     /// The time since this worker incarnation began.
@@ -519,24 +532,32 @@ impl WorkerIncarnation {
 
     /// Stops opening tunnels, and waits for the open ones to deliver the last bytes of a worker that has exited.
     pub(super) async fn flush(&self) {
-        let open: Vec<SessionTunnels> = {
-            let mut state = self.lock();
-            state.over = true;
-            state
-                .held
-                .values()
-                .map(|held| held.tunnels.clone())
-                .collect()
+        self.lock().over = true;
+        let _or_cut = tokio::time::timeout(timeouts::FLUSH, self.tunnels_closed()).await;
+    }
+
+    /// Returns when the tunnels that are open now have closed.
+    pub(super) async fn tunnels_closed(&self) {
+        let (held, ending) = {
+            let state = self.lock();
+            let held = Vec::from_iter(state.held.values().map(|held| held.tunnels.clone()));
+            (held, Vec::from_iter(state.ending.values().cloned()))
         };
-        let sessions = futures::future::join_all(open.iter().map(SessionTunnels::closed));
-        let closed = async { tokio::join!(sessions, self.callers.closed()) };
-        let _or_cut = tokio::time::timeout(timeouts::FLUSH, closed).await;
+        tokio::join!(
+            join_all(held.iter().map(SessionTunnels::closed)),
+            join_all(ending.iter().map(CancellationToken::cancelled)),
+            self.callers.closed(),
+        );
+    }
+
+    pub(super) fn report_death(&self, cause: &str) {
+        self.status
+            .send_modify(|status| status.dead = Some(cause.to_owned()));
     }
 
     /// Ends all sessions, because the worker has died or the sidecar stops. Returns when their tunnels are closed.
     pub(super) async fn die(self: &Arc<Self>, cause: &str) {
-        self.status
-            .send_modify(|status| status.dead = Some(cause.to_owned()));
+        self.report_death(cause);
         self.end_all().await;
     }
 
@@ -549,7 +570,7 @@ impl WorkerIncarnation {
         };
         self.over.cancel();
         for id in ids {
-            self.end(id, "worker_lost");
+            self.end(id, WORKER_LOST);
         }
         let ending: Vec<_> = self.lock().ending.values().cloned().collect();
         for done in ending {
@@ -560,7 +581,8 @@ impl WorkerIncarnation {
     /// Closes a session's tunnels, and reports its end to the worker.
     fn let_go(self: &Arc<Self>, state: &mut State, id: RequestId, slot: Option<u32>, reason: &str) {
         let held = state.held.remove(&id).unwrap_or_default();
-        let finishes = held.tunnels.cut(GIVEN_AWAY.contains(&reason));
+        let is_lost = reason == WORKER_LOST;
+        let finishes = !is_lost && held.tunnels.cut(GIVEN_AWAY.contains(&reason));
         let done = CancellationToken::new();
         state.ending.insert(id, done.clone());
         if let Some(slot) = slot {
@@ -572,11 +594,11 @@ impl WorkerIncarnation {
         tasks::spawn(tasks::Kind::Worker, "sidecar-let-go", async move {
             tokio::select! {
                 () = held.tunnels.closed() => {}
-                () = incarnation.over.cancelled() => {
-                    held.tunnels.cut(false);
-                    held.tunnels.closed().await;
-                }
+                () = incarnation.over.cancelled() => {}
+                () = tokio::time::sleep(incarnation.settings.drain_timeout), if is_lost => {}
             }
+            held.tunnels.cut(false);
+            held.tunnels.closed().await;
             incarnation.counters.sessions_ended.add();
             incarnation.tell_worker(id, &reason).await;
             incarnation.lock().ending.remove(&id);

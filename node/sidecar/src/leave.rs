@@ -1,4 +1,4 @@
-//! Drains the sidecar after SIGTERM (K-ATT-3).
+//! Drains the sidecar after SIGTERM (K-ATT-3), and lets a worker that has closed its port finish its calls (K-HLT-1).
 //!
 //! A draining sidecar accepts no new work, and exits when the rest has finished. If its worker is the version's only
 //! ready one, that would reject all calls for as long as one stream lasts. So such a worker keeps serving while calls
@@ -7,8 +7,9 @@
 use crate::incarnation::WorkerIncarnation;
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::{clock, random};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{sleep, sleep_until};
 
 /// How long a draining sidecar must have no session before it exits, so that a session that was bound just before the
 /// nodes learned of the drain still gets its tunnel.
@@ -28,7 +29,7 @@ const UNDRAIN_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 /// only sessions with a client connection count.
 pub(crate) async fn run(incarnation: &WorkerIncarnation, drain: &mut Draining) {
     drain.reached(Stage::Draining).await;
-    let deadline = clock::now() + incarnation.settings.drain_timeout;
+    let deadline = incarnation.drain_deadline();
     // With `--on-end` the worker must be notified of each session's end, which no sidecar could do after a final stop.
     let keeps_sessions = incarnation.contact().restartable && incarnation.settings.on_end.is_none();
     incarnation
@@ -79,6 +80,19 @@ pub(crate) async fn run(incarnation: &WorkerIncarnation, drain: &mut Draining) {
             () = sleep(CHECK_EVERY) => {}
         }
     }
+}
+
+/// Forwards the open tunnels of a worker that is reported as dead. Nodes close those without a call.
+pub(crate) async fn finish_calls(incarnation: Arc<WorkerIncarnation>, mut drain: Draining) {
+    tokio::select! {
+        biased;
+        () = incarnation.tunnels_closed() => {}
+        () = drain.reached(Stage::Stopped) => {}
+        () = sleep_until(incarnation.drain_deadline()) => {
+            tracing::warn!(worker = %incarnation.id, "the drain timeout has expired: aborting the calls of the stopped worker");
+        }
+    }
+    incarnation.end_all().await;
 }
 
 /// Whether the worker is its version's only one, has work in flight, and can take more without losing it at the exit.

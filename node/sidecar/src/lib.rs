@@ -8,7 +8,7 @@
 //! | [`control`] | keeps it attached to nodes |
 //! | [`tunnel`] | dials and resumes the tunnels that nodes request, and fences slots |
 //! | [`stateless`] | grants the credits of versions without sessions |
-//! | [`leave`] | drains it after SIGTERM |
+//! | [`leave`] | drains it after SIGTERM, and lets a stopping worker finish its calls |
 //! | [`transport`] | makes all connections to nodes; [`check`] tests them for the operator |
 //!
 //! Open tunnels outlive the control streams: a sidecar that has lost all nodes keeps forwarding.
@@ -44,6 +44,7 @@ use pontoon_net::metrics::{Counter, Gauge};
 use pontoon_net::{clock, socket, tasks};
 use pontoon_proto::id::WorkerId;
 use pontoon_proto::worker::refused::Reason;
+use tokio_util::task::TaskTracker;
 use worker::child::Child;
 use worker::health::{LastHeard, Probe, Verdict};
 
@@ -220,18 +221,25 @@ pub async fn serve(settings: Settings, mut drain: Draining) -> Result<(), Stop> 
         );
     }
     let mut child = Child::new(&settings.command);
-    let served = lives(&settings, &counters, &mut child, &mut drain, &attached).await;
+    let finishing = TaskTracker::new();
+    let served = lives(
+        &settings, &counters, &mut child, &mut drain, &attached, &finishing,
+    )
+    .await;
+    finishing.close();
+    finishing.wait().await;
     child.stop().await;
     served
 }
 
-/// Serves successive worker incarnations until the sidecar stops.
+/// Serves successive worker incarnations until the sidecar stops. `finishing` tracks those whose last calls are in flight.
 async fn lives(
     settings: &Arc<Settings>,
     counters: &Arc<Counters>,
     child: &mut Child,
     drain: &mut Draining,
     attached: &watch::Sender<usize>,
+    finishing: &TaskTracker,
 ) -> Result<(), Stop> {
     let mut probe = settings.health_probe(counters.heard.clone());
     let mut selector = NodeSelector::new(&settings.region, &settings.nodes);
@@ -244,8 +252,9 @@ async fn lives(
         let serving = match survivor {
             Some(serving) => serving,
             None => tokio::select! {
-                serving = start_worker(child, &mut probe, settings) => serving?,
+                biased;
                 () = drain.reached(Stage::Draining) => return Ok(()),
+                serving = start_worker(child, &mut probe, settings) => serving?,
             },
         };
         let status = WorkerStatus {
@@ -292,6 +301,19 @@ async fn lives(
                 }
                 None
             }
+            IncarnationEnd::Stopped => {
+                let finish =
+                    finishing.track_future(leave::finish_calls(incarnation, drain.clone()));
+                // An external successor does not wait for those calls.
+                if settings.command.is_empty() {
+                    tasks::spawn(tasks::Kind::Worker, "sidecar-finish", finish);
+                } else {
+                    finish.await;
+                    child.stop().await;
+                }
+                probe.reset();
+                None
+            }
             IncarnationEnd::Detached | IncarnationEnd::Died | IncarnationEnd::Hung => {
                 child.stop().await;
                 probe.reset();
@@ -326,6 +348,8 @@ enum IncarnationEnd {
     Detached,
     /// The nodes know the worker's process under this id, which the next worker incarnation takes over.
     Redirected(WorkerId),
+    /// The worker accepts no more connections. Its calls in flight may still finish.
+    Stopped,
     /// The worker has died or must be restarted; a new worker incarnation may begin.
     Died,
     /// Its calls have stalled, and no canary has passed.
@@ -378,9 +402,9 @@ async fn live(
             DetachReason::Redirected(id) => return IncarnationEnd::Redirected(id),
             DetachReason::DeathReported => (IncarnationEnd::Died, String::new()),
         },
-        cause = watch_worker(incarnation, probe) => (IncarnationEnd::Died, cause),
+        ended = watch_worker(incarnation, probe) => ended,
         cause = canary::run(incarnation) => (IncarnationEnd::Hung, cause),
-        () = remote::refuses(incarnation) => (IncarnationEnd::Died, health::REFUSES.to_owned()),
+        () = remote::refuses(incarnation) => (IncarnationEnd::Stopped, health::REFUSES.to_owned()),
         exited = child.exited() => match exited {
             Ok(cause) => (IncarnationEnd::Died, cause),
             Err(stop) => (IncarnationEnd::Refused(stop), String::new()),
@@ -416,6 +440,10 @@ async fn live(
         let die = async {
             match ended {
                 IncarnationEnd::Died => incarnation.flush().await,
+                IncarnationEnd::Stopped => {
+                    incarnation.flush().await;
+                    return incarnation.report_death(&cause);
+                }
                 IncarnationEnd::Detached => incarnation.end_all().await,
                 IncarnationEnd::Left
                 | IncarnationEnd::Hung
@@ -450,7 +478,7 @@ async fn healthy(probe: &mut Probe, settings: &Settings) -> Result<bool, Stop> {
         let cause = match probe.check().await {
             Verdict::Alive { serving } => return Ok(serving),
             Verdict::Unsure(cause) | Verdict::Unreachable(cause) => cause,
-            Verdict::Dead(cause) => {
+            Verdict::Stopped(cause) | Verdict::Dead(cause) => {
                 // A process that died during protocol detection looks like an HTTP/1.1 server.
                 probe.reset();
                 cause
@@ -479,8 +507,11 @@ async fn healthy(probe: &mut Probe, settings: &Settings) -> Result<bool, Stop> {
     }
 }
 
-/// Checks the worker until it is dead, and keeps `serving` up to date; returns the cause of death.
-async fn watch_worker(incarnation: &Arc<WorkerIncarnation>, probe: &mut Probe) -> String {
+/// Checks the worker until it is dead, and keeps `serving` up to date; returns how it has ended, and why.
+async fn watch_worker(
+    incarnation: &Arc<WorkerIncarnation>,
+    probe: &mut Probe,
+) -> (IncarnationEnd, String) {
     let mut check = interval(CHECK_EVERY);
     check.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // Why the last check failed.
@@ -494,7 +525,7 @@ async fn watch_worker(incarnation: &Arc<WorkerIncarnation>, probe: &mut Probe) -
             Verdict::Alive { serving } => {
                 silent = None;
                 if let Some(cause) = incarnation.follow_processes(&probe.found().processes) {
-                    return cause;
+                    return (IncarnationEnd::Stopped, cause);
                 }
                 incarnation.lock().has_served |= serving;
                 let changed = incarnation.status.send_if_modified(|status| {
@@ -530,7 +561,8 @@ async fn watch_worker(incarnation: &Arc<WorkerIncarnation>, probe: &mut Probe) -
                     check.reset_after(TRY_EVERY);
                 }
             }
-            Verdict::Dead(cause) => return cause,
+            Verdict::Stopped(cause) => return (IncarnationEnd::Stopped, cause),
+            Verdict::Dead(cause) => return (IncarnationEnd::Died, cause),
         }
     }
 }

@@ -102,6 +102,8 @@ struct State {
     in_flight: usize,
     peak: usize,
     released: CancellationToken,
+    /// Stops the latest process gracefully.
+    stop: CancellationToken,
     condition: Condition,
     is_unhealthy: bool,
     is_http1_only: bool,
@@ -155,10 +157,21 @@ impl Worker {
     pub fn restart(&self) {
         let previous = self.state.lock().process.take();
         previous.iter().for_each(Process::kill);
+        self.start_successor();
+    }
+
+    /// Closes its port and its idle connections, and finishes its calls, as most servers do after SIGTERM.
+    pub fn stop_gracefully(&self) {
+        std::mem::take(&mut self.state.lock().stop).cancel();
+    }
+
+    /// Starts a process that has no sums. An earlier one must have closed its port.
+    pub fn start_successor(&self) {
+        let stop = self.state.lock().stop.clone();
         let process = self.machine.process(&self.name);
         let address = Self::ADDRESS.parse().expect("an address");
         let listener = process.host().enter(|| TcpListener::bind(address));
-        process.spawn(self.clone().serve(listener.expect("a free port")));
+        process.spawn(self.clone().serve(listener.expect("a free port"), stop));
         let mut state = self.state.lock();
         state.sums.clear();
         state.process = Some(process);
@@ -223,7 +236,7 @@ impl Worker {
         self.state.lock().is_unhealthy = !healthy;
     }
 
-    async fn serve(self, listener: TcpListener) {
+    async fn serve(self, listener: TcpListener, stop: CancellationToken) {
         let mut server = auto::Builder::new(Executor);
         server
             .http2()
@@ -235,14 +248,25 @@ impl Worker {
         if self.state.lock().is_http1_only {
             server = server.http1_only();
         }
-        while let Ok((stream, _)) = listener.accept().await {
+        while let Some(Ok((stream, _))) = stop.run_until_cancelled(listener.accept()).await {
             let worker = self.clone();
             let service =
                 hyper::service::service_fn(move |request| worker.clone().respond(request));
             let connection = server
                 .serve_connection(TokioIo::new(stream), service)
                 .into_owned();
-            tasks::spawn(Kind::Worker, "connection", async { drop(connection.await) });
+            let stop = stop.clone();
+            tasks::spawn(Kind::Worker, "connection", async move {
+                let mut connection = std::pin::pin!(connection);
+                if stop
+                    .run_until_cancelled(connection.as_mut())
+                    .await
+                    .is_none()
+                {
+                    connection.as_mut().graceful_shutdown();
+                    drop(connection.await);
+                }
+            });
         }
     }
 

@@ -41,6 +41,10 @@ const ELSEWHERE: &[(&str, &str)] = &[
         "C-FWD-14",
         "needs a sidecar with a server key: server_keys.rs",
     ),
+    (
+        "C-FWD-15",
+        "needs a worker that closes its connection: stops.rs",
+    ),
     ("C-ABS-4", "needs pontoon connect: failures/connect.rs"),
     ("C-LOC-1", "needs pontoon connect: connect.rs"),
     ("C-LOC-2", "needs nodes that die: failures/connect.rs"),

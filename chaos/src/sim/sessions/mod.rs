@@ -69,11 +69,12 @@ pub(super) async fn check(world: &World) {
     tokio::join!(join_all(people), scenario.restart_nodes(random.fork()));
     world.sim.advance(REPORTED_WITHIN).await;
 
-    let mut records = scenario.records.borrow_mut();
+    let mut records = scenario.records.take();
     records.stays = stays(world, &workers);
     for (check, finding) in checks::findings(&scenario.plan, &records) {
         world.fail(check, finding);
     }
+    super::stops::check(world, &cluster).await;
 }
 
 async fn create_versions(cluster: &Cluster, plan: &Plan) -> Vec<Function> {

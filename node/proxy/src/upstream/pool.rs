@@ -170,12 +170,19 @@ impl Pool {
 
     /// Closes the tunnels of a session, including those that are being dialed.
     pub(super) fn end(&self, id: RequestId, reason: CloseReason) {
-        // A client that resumed while its slot was reassigned finishes its calls (H-36).
-        let may_finish = reason == CloseReason::SessionEnded(Some(EndReason::Preempted));
+        let may_finish = |tunnel: &TunnelState| match reason {
+            // A client that resumed while its slot was reassigned finishes its calls (H-36).
+            CloseReason::SessionEnded(Some(EndReason::Preempted)) => tunnel.is_active(),
+            // A worker may close its port, and then finish its calls. A link detects a dead sidecar by itself.
+            CloseReason::SessionEnded(Some(EndReason::WorkerLost)) => {
+                tunnel.resumable.is_some() && !tunnel.is_suspended()
+            }
+            _ => false,
+        };
         self.update(id, |entry| {
             entry.epoch += 1;
             for tunnel in entry.open.drain(..) {
-                if may_finish && tunnel.is_active() {
+                if may_finish(&tunnel) {
                     tunnel.retire(reason)
                 } else {
                     tunnel.close(reason)

@@ -214,7 +214,9 @@ impl Caller {
                 .filter(|_| !self.tunnels.is_empty())
                 .and_then(|node| self.incarnation.links.silence_of(node));
             since = silence.map_or(since, |silence| since.max(clock::now() - silence));
-            if since.elapsed() >= timeouts::RECLAIM_AFTER
+            // No node can use the credits of a dead worker, whose last calls may still finish.
+            if !self.incarnation.lock().over
+                && since.elapsed() >= timeouts::RECLAIM_AFTER
                 && self.incarnation.has_lost_node(since, Duration::ZERO)
             {
                 return;

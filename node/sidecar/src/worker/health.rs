@@ -141,7 +141,9 @@ pub(crate) enum Verdict {
     Unsure(String),
     /// Its machine is unreachable, but the worker may still be alive.
     Unreachable(String),
-    /// It has died or was restarted.
+    /// Its listener is closed or replaced. Its process may still finish calls.
+    Stopped(String),
+    /// It is unresponsive or unreachable for good.
     Dead(String),
 }
 
@@ -315,7 +317,7 @@ impl Probe {
                 ProbeOutcome::Unreachable(error) => {
                     return match unreachable(&error) {
                         Finding::Failed(cause) => Verdict::Unsure(cause),
-                        _ => Verdict::Dead(REFUSES.to_owned()),
+                        _ => Verdict::Stopped(REFUSES.to_owned()),
                     };
                 }
                 ProbeOutcome::Silent => {
@@ -354,7 +356,7 @@ impl Probe {
             // The worker is alive, but gets no new work until it passes the check.
             Finding::Wrong(_) if self.well => self.lives(now, false).await,
             Finding::Wrong(cause) => Verdict::Unsure(cause),
-            Finding::Refused => Verdict::Dead(REFUSES.to_owned()),
+            Finding::Refused => Verdict::Stopped(REFUSES.to_owned()),
             Finding::Failed(_) | Finding::Busy(_)
                 if self.well && self.heard.at().elapsed() >= self.silence =>
             {
@@ -462,7 +464,7 @@ impl Probe {
             _ => self.broke,
         };
         self.broke = false;
-        restarted.then(|| Verdict::Dead("it was restarted".to_owned()))
+        restarted.then(|| Verdict::Stopped("it was restarted".to_owned()))
     }
 
     /// Detects which of the worker's addresses responds, and its protocol.
@@ -707,12 +709,12 @@ mod tests {
         assert_eq!(probe.found().processes, [std::process::id()]);
         close(first);
         let second = bind(&address);
-        assert!(matches!(probe.check().await, Verdict::Dead(_)));
+        assert!(matches!(probe.check().await, Verdict::Stopped(_)));
         probe.reset();
         probe.looked = true;
         assert_eq!(probe.check().await, Verdict::Alive { serving: true });
         close(second);
-        assert!(matches!(probe.check().await, Verdict::Dead(_)));
+        assert!(matches!(probe.check().await, Verdict::Stopped(_)));
     }
 
     #[tokio::test]
@@ -728,7 +730,7 @@ mod tests {
         assert_eq!((&probe.found().sockets, probe.identity()), (&None, None));
         assert!(probe.found().processes.is_empty());
         rustix::net::shutdown(listener, rustix::net::Shutdown::Read).unwrap();
-        assert_eq!(probe.check().await, Verdict::Dead(REFUSES.to_owned()));
+        assert_eq!(probe.check().await, Verdict::Stopped(REFUSES.to_owned()));
     }
 
     #[tokio::test]

@@ -11,6 +11,7 @@ mod http_proxy;
 mod load_balancer;
 mod server;
 mod sessions;
+mod stops;
 
 mod attachment;
 mod check;

@@ -262,6 +262,9 @@ pub(crate) async fn dial_worker(
     incarnation: &WorkerIncarnation,
     order: &TunnelRequest,
 ) -> Result<Connection, String> {
+    if incarnation.lock().over {
+        return Err("the worker is dead".to_owned());
+    }
     let session = order.session();
     // Any process may serve a stateless call.
     let (processes, wanted) = session
