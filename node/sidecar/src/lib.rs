@@ -56,7 +56,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tunnel::{idle, readiness};
-use worker::{canary, drain_hook, health, health_poll, remote};
+use worker::{canary, drain_hook, first_start, health, health_poll, port, remote};
 
 /// How often the worker's health is checked.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
@@ -330,7 +330,7 @@ async fn start_worker(
     settings: &Settings,
 ) -> Result<bool, Stop> {
     loop {
-        child.start().await?;
+        child.start(settings).await?;
         tokio::select! {
             serving = healthy(probe, settings) => return serving,
             cause = child.exited() => tracing::warn!(cause = cause?, "the worker exited before it was healthy"),
@@ -476,7 +476,14 @@ async fn healthy(probe: &mut Probe, settings: &Settings) -> Result<bool, Stop> {
     let log = RepeatFilter::every(LOG_EVERY);
     loop {
         let cause = match probe.check().await {
-            Verdict::Alive { serving } => return Ok(serving),
+            Verdict::Alive { serving } => match port::of_another_sidecar(settings) {
+                None => return Ok(serving),
+                Some(cause) => {
+                    first_start::report(&cause);
+                    probe.reset();
+                    cause
+                }
+            },
             Verdict::Unsure(cause) | Verdict::Unreachable(cause) => cause,
             Verdict::Stopped(cause) | Verdict::Dead(cause) => {
                 // A process that died during protocol detection looks like an HTTP/1.1 server.

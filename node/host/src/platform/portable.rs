@@ -47,6 +47,16 @@ pub fn sockets_of(_pid: u32) -> impl Iterator<Item = u64> {
     iter::empty()
 }
 
+/// No sockets are visible.
+pub fn socket_user(_inode: u64) -> Option<u32> {
+    None
+}
+
+/// No processes are visible.
+pub fn command_line(_pid: u32) -> Vec<u8> {
+    Vec::new()
+}
+
 /// No processes are visible.
 pub fn pids() -> impl Iterator<Item = u32> {
     iter::empty()

@@ -4,9 +4,10 @@
 //! which exits only after all of the worker's descendants.
 
 use super::first_start::{FirstStart, SERVICE_VARIABLE};
-use super::supervisor;
+use super::{port, supervisor};
 use crate::Stop;
 use crate::credentials::{KEY_VARIABLE, TOKEN_VARIABLE};
+use crate::options::Settings;
 use pontoon_net::{clock, platform};
 use pontoon_proto::backoff::Backoff;
 use rustix::process::{Pid, kill_process};
@@ -66,8 +67,8 @@ impl Child {
     ///
     /// # Errors
     ///
-    /// When no process can be started.
-    pub(crate) async fn start(&mut self) -> Result<(), Stop> {
+    /// If no process can be started, or its port stays taken.
+    pub(crate) async fn start(&mut self, settings: &Settings) -> Result<(), Stop> {
         if self.command.is_empty() || self.running.is_some() {
             return Ok(());
         }
@@ -75,6 +76,7 @@ impl Child {
             self.delay_restart().await;
         }
         self.kill_orphans().await;
+        port::wait_until_free(settings).await?;
         self.unrelated = platform::children(std::process::id());
         let mut command = Command::from(supervisor::own_command("supervise", &self.command));
         // The worker must not have the key, with which it could attach others.

@@ -18,6 +18,17 @@ const TAIL_LINES: usize = 15;
 /// How long the output may take to end after the worker's exit.
 const OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The report; `None` if no installation waits.
+fn open_report() -> Option<File> {
+    let path = Path::new(&std::env::var_os(SERVICE_VARIABLE)?).join(REPORT);
+    File::options().append(true).open(path).ok()
+}
+
+/// Fails the installation that waits, if there is one.
+pub(crate) fn report(text: &str) {
+    let _or_over = open_report().map(|mut report| report.write_all(text.as_bytes()));
+}
+
 pub(super) struct FirstStart {
     report: File,
     tail: Receiver<Vec<u8>>,
@@ -26,8 +37,7 @@ pub(super) struct FirstStart {
 impl FirstStart {
     /// Also returns the pipe for the worker's output, which is copied to standard error. `None` if no installation waits.
     pub(super) fn watch() -> Option<(Self, PipeWriter)> {
-        let path = Path::new(&std::env::var_os(SERVICE_VARIABLE)?).join(REPORT);
-        let report = File::options().append(true).open(path).ok()?;
+        let report = open_report()?;
         let (mut output, writer) = io::pipe().ok()?;
         let (sender, tail) = mpsc::channel();
         let copy = move || {

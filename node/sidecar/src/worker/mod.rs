@@ -1,7 +1,8 @@
 //! Runs, connects to and monitors the worker beside this sidecar.
 //!
 //! [`target`] connects to it, and [`protocol`] detects whether it supports HTTP/2. [`health`], [`listener`], [`processes`] and
-//! [`remote`] detect that it has died or restarted. [`child`] runs it below a [`supervisor`] if the sidecar is given its command.
+//! [`remote`] detect that it has died or restarted. [`child`] runs it below a [`supervisor`] if the sidecar is given its command,
+//! and no other server has its [`port`].
 //! [`health_poll`] and [`canary`] detect an engine that fails or hangs behind a live server. [`drain_hook`] notifies it of drains.
 
 mod backlog;
@@ -15,6 +16,7 @@ pub(crate) mod host;
 pub(crate) mod http;
 pub(crate) mod listener;
 pub(crate) mod models;
+pub(crate) mod port;
 pub(crate) mod processes;
 pub(crate) mod protocol;
 pub(crate) mod remote;

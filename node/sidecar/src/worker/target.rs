@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -177,6 +178,23 @@ impl Target {
         match &self.way {
             Way::Tcp(address) | Way::Tls(address, ..) => listener::inodes(address),
             Way::Unix(path) => listener::file_id(path).map(|id| [id].into()),
+        }
+    }
+
+    /// The users of its listening sockets, if it is on this machine. A Unix socket's file counts only while it has a listener.
+    pub(crate) fn listening_users(&self) -> BTreeSet<u32> {
+        match &self.way {
+            Way::Unix(path) => std::os::unix::net::UnixStream::connect(path)
+                .and_then(|_| path.metadata())
+                .iter()
+                .map(MetadataExt::uid)
+                .collect(),
+            _ => self
+                .sockets()
+                .into_iter()
+                .flatten()
+                .filter_map(pontoon_net::platform::socket_user)
+                .collect(),
         }
     }
 

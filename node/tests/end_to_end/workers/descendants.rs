@@ -13,12 +13,16 @@ use std::process::Command;
 
 /// Starts a sidecar whose worker is a shell script. It needs no node before its worker is healthy.
 fn start(command: &mut Command, script: &str) -> Process {
+    start_at(command, &free(), script)
+}
+
+fn start_at(command: &mut Command, address: &str, script: &str) -> Process {
     command.args([
         "sidecar",
         "--region",
         "eu",
         "--worker",
-        &free(),
+        address,
         "--nodes",
         &free(),
         "--",
@@ -80,6 +84,26 @@ fn k_end_2_server_outlives_its_script_after_a_sigterm_to_the_whole_job() {
         send(pid, Signal::TERM);
     }
     assert_eq!(printed(&sidecar, "finished "), [1]);
+}
+
+#[test]
+fn k_end_3_command_waits_while_the_worker_of_another_sidecar_has_its_port() {
+    let address = free();
+    let script = format!("echo started 1; exec {PONTOON} demo-worker --listen {address}");
+    let start = || start_at(&mut Command::new(PONTOON), &address, &script);
+    let logs = |sidecar: &Process, text| {
+        wait::until(TIMEOUT, text, || {
+            sidecar.output().contains(text).then_some(())
+        })
+    };
+    let first = start();
+    logs(&first, "the worker is healthy");
+    let second = start();
+    logs(&second, "is taken by the worker of another sidecar");
+    assert!(!second.output().contains("started 1"));
+
+    send(first.pid(), Signal::KILL);
+    logs(&second, "the worker is healthy");
 }
 
 #[test]

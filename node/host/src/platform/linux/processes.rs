@@ -40,6 +40,11 @@ pub fn sockets_of(pid: u32) -> impl Iterator<Item = u64> {
     })
 }
 
+/// The command line of a process, with a zero byte after each word; empty if it is not visible.
+pub fn command_line(pid: u32) -> Vec<u8> {
+    fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default()
+}
+
 /// Identifies a process across machines and reboots: the boot id, the PID namespace, the PID and its start time.
 pub fn process_identity(pid: u32) -> Option<String> {
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;

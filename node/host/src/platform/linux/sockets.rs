@@ -23,6 +23,15 @@ pub fn accepted_socket(ours: SocketAddr, theirs: SocketAddr) -> Option<u64> {
         .unwrap_or_else(|_| tables().find_map(|table| other_end(&table, ours, theirs)))
 }
 
+/// The user who has created a TCP socket. Reads the slow tables.
+pub fn socket_user(inode: u64) -> Option<u32> {
+    let user = |line: &str| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        (fields.get(9)?.parse() == Ok(inode)).then(|| fields[7].parse().ok())?
+    };
+    tables().find_map(|table| table.lines().find_map(user))
+}
+
 /// The kernel's tables of TCP sockets (proc(5)). They are slow to read, so they are only for sandboxes without [`sock_diag`].
 fn tables() -> impl Iterator<Item = String> {
     ["/proc/net/tcp", "/proc/net/tcp6"]
