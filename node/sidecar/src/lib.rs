@@ -111,17 +111,18 @@ pub async fn run(options: Options) -> Result<(), Stop> {
     if options.uninstall {
         return service::uninstall(&options);
     }
-    if options.install && service::has_systemd() {
-        return service::install(options);
-    }
-    if options.user.is_some() {
-        return Err(service::usage(
-            "--user needs systemd: omit it, and run this command as that user",
-        ));
-    }
+    let foreground = match options
+        .install
+        .then(|| service::mode(&options))
+        .transpose()?
+    {
+        Some(service::Mode::Service) => return service::install(options),
+        Some(service::Mode::Foreground(why)) => Some(why),
+        None => None,
+    };
     let watch_parent = options.exit_with_stdin;
     let is_check = options.check;
-    let is_install = options.install;
+
     let any_node = options.any_node;
     pontoon_net::budget::set_limit(options.window_bytes);
     if !options.dns.is_empty() {
@@ -131,9 +132,8 @@ pub async fn run(options: Options) -> Result<(), Stop> {
     if is_check {
         return check::run(&settings, any_node, service::say).await;
     }
-    if is_install {
-        check::run(&settings, true, service::say).await?;
-        service::say("This machine has no systemd, so the sidecar runs in the foreground.");
+    if let Some(why) = foreground {
+        service::say(&format!("{why}, so the sidecar runs in the foreground."));
     }
     let transport = &settings.transport;
     pontoon_net::log::start(pontoon_net::log::FILTER, pontoon_net::log::LogFormat::Text)

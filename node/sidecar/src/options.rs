@@ -102,7 +102,7 @@ pub struct Options {
     /// Address on which to serve /livez, /readyz and /metrics
     #[arg(long, value_name = "HOST:PORT")]
     pub ops: Option<String>,
-    /// Timeout for sessions to end after SIGTERM; the remaining ones are aborted
+    /// Timeout for sessions to end after SIGTERM, and for calls after the worker has closed its port; the remaining ones are aborted
     #[arg(long, value_name = "DURATION", default_value = "300s", value_parser = duration::or_seconds)]
     pub drain_timeout: Duration,
     /// Exit if the worker isn't healthy within this time [default: wait forever]
@@ -145,8 +145,8 @@ pub struct Options {
     /// With --install: the service's user. If that is the worker's, sessions survive upgrades [default: pontoon-worker]
     #[arg(long, value_name = "NAME", requires = "install")]
     pub user: Option<String>,
-    /// With --install: pass this environment variable to the worker's command; repeatable [default: CUDA_*, HIP_*, ROCR_*, HF_*,
-    /// OLLAMA_* and VLLM_*, except for secrets]
+    /// With --install: pass this environment variable to the worker's command; repeatable [default: CUDA_*, HIP_*, HSA_*, NCCL_*,
+    /// ROCR_*, HF_*, LLAMA_*, OLLAMA_*, VLLM_* and LD_LIBRARY_PATH, except for secrets]
     #[arg(long, value_name = "NAME", requires = "install")]
     pub env: Vec<String>,
     /// With --install: read the user's environment from standard input, as `env -0` prints it

@@ -70,7 +70,7 @@ impl Context {
                     (
                         group.clone(),
                         worker.id,
-                        format!("{} ({} on {host})", worker.id, worker.name),
+                        directory.describe_worker(worker.id),
                     )
                 };
                 if id == Some(worker.id) || *worker.name == *text {
@@ -84,7 +84,7 @@ impl Context {
             [] => Err(unknown("worker", &format!("{text:?}"))),
             [(group, id, _)] => Ok((group.clone(), *id)),
             several => Err(Status::invalid_argument(format!(
-                "{} workers are named {text:?}: give the id or the host of one: {}",
+                "{text:?} matches {} workers: give the id of one: {}",
                 several.len(),
                 Vec::from_iter(
                     several

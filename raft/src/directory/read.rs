@@ -122,6 +122,15 @@ impl Directory {
         self.lost.contains_key(&id) || self.indexes.is_lost(id)
     }
 
+    /// A worker's id, name and host, for a list of candidates.
+    pub fn describe_worker(&self, id: WorkerId) -> String {
+        let name = self.worker(id).map_or("", |worker| &worker.name);
+        match self.sidecar_host(id) {
+            Some(host) => format!("{id} ({name} on {}, {})", host.name, host.address),
+            None => format!("{id} ({name})"),
+        }
+    }
+
     /// All workers that are not lost, in id order.
     pub fn workers(&self) -> impl Iterator<Item = &Worker> {
         self.workers

@@ -43,6 +43,9 @@ pub trait Balance: Send + Sync + 'static {
     /// The workers of a version with this id, name or host, including those that take no calls.
     fn workers_named(&self, version: VersionId, name: &str) -> Vec<WorkerId>;
 
+    /// A worker's id, name and host.
+    fn describe_worker(&self, id: WorkerId) -> String;
+
     /// False if a version has at most one worker. Cheaper than [`Balance::workers`].
     fn has_several_workers(&self, version: VersionId) -> bool;
 }
@@ -118,6 +121,12 @@ impl Balance for Balancer {
 
     fn workers_named(&self, version: VersionId, name: &str) -> Vec<WorkerId> {
         super::workers::named(&self.0.limiter.cluster, &self.0.peers, version, name)
+    }
+
+    fn describe_worker(&self, id: WorkerId) -> String {
+        let mut directories = self.0.limiter.cluster.local_directories().into_iter();
+        let home = directories.find(|state| state.worker(id).is_some());
+        home.map_or_else(|| id.to_string(), |state| state.describe_worker(id))
     }
 
     fn has_several_workers(&self, version: VersionId) -> bool {

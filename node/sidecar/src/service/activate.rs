@@ -25,14 +25,14 @@ const POLLS_MAX: u32 = 60;
 /// The texts of a service's unit and of its environment file.
 pub(super) struct Texts {
     pub(super) unit: String,
-    pub(super) environment: String,
+    pub(super) environment: Vec<u8>,
 }
 
 impl Service {
     pub(super) fn installed_texts(&self) -> Option<Texts> {
         Some(Texts {
             unit: fs::read_to_string(&self.unit).ok()?,
-            environment: fs::read_to_string(self.directory.join("environment")).ok()?,
+            environment: fs::read(self.directory.join("environment")).ok()?,
         })
     }
 
@@ -136,7 +136,7 @@ impl Service {
     }
 }
 
-fn is_listening(worker: &str) -> bool {
+pub(super) fn is_listening(worker: &str) -> bool {
     if let Some(path) = worker.strip_prefix("unix:") {
         return UnixStream::connect(path).is_ok();
     }
@@ -151,7 +151,7 @@ fn is_listening(worker: &str) -> bool {
 }
 
 /// Replaces a file atomically. It never has wider permissions than `mode`.
-fn write(path: &Path, text: &str, mode: u32) -> Result<(), Stop> {
+fn write(path: &Path, text: impl AsRef<[u8]>, mode: u32) -> Result<(), Stop> {
     let staged = path.with_extension("new");
     let write = || {
         let mut file = fs::File::options()
@@ -161,7 +161,7 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), Stop> {
             .mode(mode)
             .open(&staged)?;
         file.set_permissions(Permissions::from_mode(mode))?;
-        file.write_all(text.as_bytes())?;
+        file.write_all(text.as_ref())?;
         file.sync_all()?;
         fs::rename(&staged, path)
     };

@@ -1,9 +1,11 @@
 //! `pontoon sidecar --install` and `--uninstall`: manages the systemd service of a sidecar (K-OPS-3).
 //!
-//! An installation selects its `user` and `variables`, checks them, and then has `activate` start the new `unit`. Each service has
+//! An installation selects its `user` and `variables`, checks them, and then has `activate` start the new `unit`
+//! with its `environment`. Each service has
 //! its own copy of the binary, so that an upgrade changes no other sidecar.
 
 mod activate;
+mod environment;
 mod unit;
 mod user;
 mod variables;
@@ -11,7 +13,7 @@ mod variables;
 use super::credentials::{KEY_VARIABLE, TOKEN_VARIABLE, read_token};
 use super::worker::first_start::SERVICE_VARIABLE;
 use super::{Options, Stop, check};
-use activate::Texts;
+use activate::{Texts, is_listening};
 use clap::{Args as _, FromArgMatches as _};
 use pontoon_net::text::shell_word;
 use pontoon_net::worker_token::WorkerToken;
@@ -35,9 +37,38 @@ const SYSTEMD_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin";
 /// The groups that own GPU devices.
 const GPU_GROUPS: [&str; 2] = ["video", "render"];
 
-/// The same check as in sd_booted(3).
-pub(super) fn has_systemd() -> bool {
-    Path::new("/run/systemd/system").is_dir()
+/// What `--install` does on this machine.
+pub(super) enum Mode {
+    Service,
+    /// It runs the plain sidecar, for this reason.
+    Foreground(&'static str),
+}
+
+/// The install script has already tried to become root. A user who calls `--install` without it has probably forgotten `sudo`.
+pub(super) fn mode(options: &Options) -> Result<Mode, Stop> {
+    let own = rustix::process::geteuid();
+    // The same check as in sd_booted(3).
+    let why = if !Path::new("/run/systemd/system").is_dir() {
+        "This machine has no systemd"
+    } else if own.is_root() || std::env::var_os(ORIGIN).is_none() {
+        return Ok(Mode::Service);
+    } else if options.worker.is_empty() || Service::for_installation(options).unit.exists() {
+        return Err(usage(
+            "changing an installed service needs root: run this as a user who may use sudo",
+        ));
+    } else {
+        "Installing a service needs root"
+    };
+    if options
+        .user
+        .as_ref()
+        .is_some_and(|name| User::find(name).is_none_or(|user| user.uid != own.as_raw()))
+    {
+        return Err(usage(
+            "--user needs systemd and root: omit it, and run this command as that user",
+        ));
+    }
+    Ok(Mode::Foreground(why))
 }
 
 /// The files of one service.
@@ -57,9 +88,8 @@ impl Service {
         }
     }
 
-    fn of(options: &Options) -> Self {
-        let label = options.name.as_ref().unwrap_or(&options.worker).chars();
-        let label = label.map(|c| {
+    fn labelled(label: &str) -> Self {
+        let label = label.chars().map(|c| {
             if c.is_ascii_alphanumeric() || c == '.' {
                 c
             } else {
@@ -67,6 +97,57 @@ impl Service {
             }
         });
         Self::named(format!("{PREFIX}{}", label.take(200).collect::<String>()))
+    }
+
+    /// The first service with these options is named after `--name`, or else after the address.
+    fn first_of(options: &Options) -> Self {
+        Self::labelled(options.name.as_ref().unwrap_or(&options.worker))
+    }
+
+    /// The installed services with the `--name` of these options, and their addresses.
+    fn namesakes(options: &Options) -> Vec<(Self, String)> {
+        let address = |service: &Self| {
+            let installed = parse(&unit::arguments(&fs::read_to_string(&service.unit).ok()?)?)?;
+            (installed.name.is_some() && installed.name == options.name).then_some(installed.worker)
+        };
+        let all = Self::installed().into_iter();
+        all.filter_map(|service| address(&service).map(|address| (service, address)))
+            .collect()
+    }
+
+    /// The service at this address; else one of that name whose server is gone; else a new one.
+    fn for_installation(options: &Options) -> Self {
+        let mut namesakes = Self::namesakes(options);
+        let same = namesakes
+            .iter()
+            .position(|(_, address)| *address == options.worker);
+        let replaced = same.or_else(|| {
+            namesakes
+                .iter()
+                .position(|(_, address)| !is_listening(address))
+        });
+        match (replaced, &options.name) {
+            (Some(index), _) => namesakes.swap_remove(index).0,
+            (None, Some(name)) if !namesakes.is_empty() => {
+                let mut numbered =
+                    (2..).map(|number| Self::labelled(&format!("{name:.190}.{number}")));
+                numbered
+                    .find(|service| !service.unit.exists())
+                    .unwrap_or_else(|| Self::first_of(options))
+            }
+            (None, _) => Self::first_of(options),
+        }
+    }
+
+    /// The address matters only if several services have the name, because an only one may have moved since its line was printed.
+    fn for_removal(options: &Options) -> Option<Self> {
+        let mut namesakes = Self::namesakes(options);
+        if namesakes.is_empty() {
+            return Some(Self::first_of(options)).filter(|service| service.unit.exists());
+        }
+        let is_only = namesakes.len() == 1;
+        namesakes.retain(|(_, address)| is_only || *address == options.worker);
+        namesakes.pop().map(|(service, _)| service)
     }
 
     fn installed() -> Vec<Self> {
@@ -89,14 +170,14 @@ impl Service {
         run("systemctl", &[verb, &format!("{}.service", self.name)])
     }
 
-    /// The installed settings, and the user's name.
+    /// The installed settings, with only the sidecar's own variables, and the user's name.
     fn plan(&self) -> Option<(Plan, String)> {
         let Texts { unit, environment } = self.installed_texts()?;
         let arguments = unit::arguments(&unit)?;
         let plan = Plan {
             options: parse(&arguments)?,
             arguments,
-            variables: variables::parse(&environment)?,
+            variables: environment::read(&environment, &OF_SIDECAR),
             directory: unit::value(&unit, "WorkingDirectory")?
                 .trim_start_matches('-')
                 .into(),
@@ -179,14 +260,14 @@ pub(super) fn install(options: Options) -> Result<(), Stop> {
         }
         variables.extend(selection.passed);
     }
-    let service = Service::of(&options);
+    let service = Service::for_installation(&options);
     let plan = Plan {
         arguments,
         options,
         variables,
         directory: std::env::current_dir().unwrap_or_else(|_| "/".into()),
     };
-    apply(&service, plan, &user)
+    apply(&service, plan, &user, None)
 }
 
 /// Gives each installed service this binary. An only one also gets the token in `given`; several may belong to different functions.
@@ -224,7 +305,12 @@ fn upgrade(given: &Variables) -> Result<(), Stop> {
                 "Upgrading {name}, with its options and its token."
             )),
         }
-        result = Ok(apply(service, plan, &User::of(Some(&user))?)?);
+        result = Ok(apply(
+            service,
+            plan,
+            &User::of(Some(&user))?,
+            service.installed_texts(),
+        )?);
     }
     result
 }
@@ -243,8 +329,8 @@ fn is_of_another_cluster(installed: &Variables, given: &Variables) -> bool {
     }
 }
 
-/// Checks a plan as the service's user, and then starts it.
-fn apply(service: &Service, mut plan: Plan, user: &User) -> Result<(), Stop> {
+/// Checks a plan as the service's user, and then starts it. An upgrade has the `kept` texts, in which only changed variables are set.
+fn apply(service: &Service, mut plan: Plan, user: &User, kept: Option<Texts>) -> Result<(), Stop> {
     let command = &plan.options.command;
     let path = plan
         .variables
@@ -282,10 +368,13 @@ fn apply(service: &Service, mut plan: Plan, user: &User) -> Result<(), Stop> {
     })?;
     let has_group = |group: &&str| run("getent", &["group", group]).is_ok();
     let groups: Vec<&str> = GPU_GROUPS.into_iter().filter(has_group).collect();
-    let texts = Texts {
+    let mut texts = kept.unwrap_or_else(|| Texts {
         unit: unit::text(service, user, &groups, &plan),
-        environment: variables::text(&plan.variables),
-    };
+        environment: Vec::new(),
+    });
+    for (name, value) in &plan.variables {
+        environment::set(&mut texts.environment, name, value);
+    }
     let options = &plan.options;
     if service.systemctl("is-active").is_ok() {
         // Another user, token or number of slots may prevent the takeover (K-ATT-8).
@@ -325,13 +414,12 @@ fn apply(service: &Service, mut plan: Plan, user: &User) -> Result<(), Stop> {
 /// Stops the service after its drain, and removes it. Its home stays, because it may have models.
 pub(super) fn uninstall(options: &Options) -> Result<(), Stop> {
     require_root()?;
-    let service = Service::of(options);
-    if !service.unit.exists() {
-        return Err(usage(&format!(
-            "there is no service {}: give the --worker and --name that it was installed with",
-            service.name
-        )));
-    }
+    let service = Service::for_removal(options).ok_or_else(|| {
+        usage(&format!(
+            "there is no service {} for {}: give the --worker and --name that it was installed with",
+            Service::first_of(options).name, options.worker
+        ))
+    })?;
     service.remove()?;
     say(&format!(
         "The service is removed. Its files in /var/lib/{} remain.",

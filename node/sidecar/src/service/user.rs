@@ -20,7 +20,7 @@ pub(super) struct User {
 }
 
 impl User {
-    fn find(name: &str) -> Option<Self> {
+    pub(super) fn find(name: &str) -> Option<Self> {
         let entry = run("getent", &["passwd", "--", name]).ok()?;
         let [name, _, uid, gid, _, home, _] = entry.trim().split(':').collect::<Vec<_>>()[..]
         else {

@@ -1,6 +1,5 @@
-//! Selects the environment variables of a sidecar's service, and formats the private file that holds them (K-OPS-4).
+//! Selects the environment variables of a sidecar's service (K-OPS-4).
 
-use super::unit::escape;
 use super::{Stop, usage};
 use crate::credentials::{KEY_VARIABLE, TOKEN_VARIABLE};
 use std::collections::BTreeMap;
@@ -30,7 +29,12 @@ pub(super) const OF_SIDECAR: [&str; 13] = [
 ];
 
 /// The variables that select GPUs and model caches begin with these.
-const PREFIXES: [&str; 6] = ["CUDA_", "HIP_", "ROCR_", "HF_", "OLLAMA_", "VLLM_"];
+const PREFIXES: [&str; 9] = [
+    "CUDA_", "HIP_", "HSA_", "NCCL_", "ROCR_", "HF_", "LLAMA_", "OLLAMA_", "VLLM_",
+];
+
+/// A list of directories, of which the usable ones are passed.
+const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
 
 const SECRET_WORDS: [&str; 3] = ["TOKEN", "KEY", "SECRET"];
 
@@ -85,6 +89,21 @@ pub(super) fn of_worker(
     let mut selection = Selection::default();
     for (name, value) in all {
         let is_named = named.contains(name);
+        if name == LIBRARY_PATH && !is_named {
+            let (usable, others): (Vec<_>, Vec<_>) = value
+                .split(':')
+                .partition(|entry| !entry.starts_with('/') || can_use(Path::new(entry)));
+            if !usable.is_empty() {
+                selection.passed.insert(name.clone(), usable.join(":"));
+            }
+            if !others.is_empty() {
+                selection.skipped.push(format!(
+                    "{name} (the service's user can't use {})",
+                    others.join(", ")
+                ));
+            }
+            continue;
+        }
         let is_usual = is_name(name) && PREFIXES.iter().any(|prefix| name.starts_with(prefix));
         if !is_named && !is_usual {
             continue;
@@ -106,29 +125,17 @@ pub(super) fn of_worker(
     Ok(selection)
 }
 
-/// The text of an `EnvironmentFile` (systemd.exec(5)).
-pub(super) fn text(variables: &Variables) -> String {
-    let line =
-        |(name, value): (&String, &String)| format!("{name}=\"{}\"\n", escape(value, "\\\"$`"));
-    variables.iter().map(line).collect()
-}
-
-/// Reads such a file; `None` if it was edited into a form that a shell would read differently.
-pub(super) fn parse(text: &str) -> Option<Variables> {
-    let pair = |word: String| {
-        word.split_once('=')
-            .map(|(name, value)| (name.to_owned(), value.to_owned()))
-    };
-    shlex::split(text)?.into_iter().map(pair).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn k_ops_4_worker_gets_named_and_usual_variables_but_no_secret_or_unusable_path() {
-        let all = parse("CUDA_VISIBLE_DEVICES=1 HF_TOKEN=t HF_HOME=/private OLLAMA_MODELS=/data VLLM_API_KEY=k LANG=C MINE=x").unwrap();
+        let all = "CUDA_VISIBLE_DEVICES=1 HF_TOKEN=t HF_HOME=/private OLLAMA_MODELS=/data VLLM_API_KEY=k LANG=C MINE=x \
+            LD_LIBRARY_PATH=/private:/data";
+        let all = all.split(' ').filter_map(|pair| pair.split_once('='));
+        let all =
+            Variables::from_iter(all.map(|(name, value)| (name.to_owned(), value.to_owned())));
         let select = |named: &[&str]| {
             let named = Vec::from_iter(named.iter().map(|name| (*name).to_owned()));
             of_worker(&all, &named, |path| path == Path::new("/data"))
@@ -136,25 +143,24 @@ mod tests {
         let Selection { passed, skipped } = select(&["MINE", "HF_TOKEN"]).unwrap();
         assert_eq!(
             Vec::from_iter(passed.keys()),
-            ["CUDA_VISIBLE_DEVICES", "HF_TOKEN", "MINE", "OLLAMA_MODELS"]
+            [
+                "CUDA_VISIBLE_DEVICES",
+                "HF_TOKEN",
+                LIBRARY_PATH,
+                "MINE",
+                "OLLAMA_MODELS"
+            ]
         );
+        assert_eq!(passed[LIBRARY_PATH], "/data");
         assert_eq!(
             skipped,
             [
                 "HF_HOME (the service's user can't use its path)",
+                "LD_LIBRARY_PATH (the service's user can't use /private)",
                 "VLLM_API_KEY (may be a secret)"
             ]
         );
         assert!(select(&["UNSET"]).unwrap_err().text.contains("UNSET"));
         assert!(!select(&["A=hidden"]).unwrap_err().text.contains("hidden"));
-    }
-
-    #[test]
-    fn k_ops_4_values_survive_an_upgrade() {
-        let variables = Variables::from([
-            ("A".to_owned(), "a \"b\" $c `d` \\e\n#f 'g'".to_owned()),
-            ("B".to_owned(), String::new()),
-        ]);
-        assert_eq!(parse(&text(&variables)), Some(variables));
     }
 }

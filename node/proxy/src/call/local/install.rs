@@ -17,12 +17,15 @@ use std::env::consts::{ARCH, OS};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use tokio::sync::Mutex;
 
 const PATH: &str = "/.pontoon/install";
 const SCRIPT: &str = include_str!("install.sh");
+
+/// The directory in which the Debian package has the binaries of other architectures.
+const PACKAGED: &str = "/usr/lib/pontoon";
 
 /// The script and the binaries of a node.
 pub struct Installer {
@@ -73,7 +76,8 @@ impl Installer {
             return Ok(binary);
         }
         let path = self.directory.as_ref();
-        let path = path.map(|directory| directory.join(format!("pontoon-{platform}")));
+        let name = format!("pontoon-{platform}");
+        let path = path.map(|directory| directory.join(&name));
         let own = self
             .own
             .clone()
@@ -86,10 +90,10 @@ impl Installer {
                     file.read_exact_at(&mut content, 0)?;
                     content
                 }
-                (None, None) => return Err(io::Error::from(io::ErrorKind::NotFound)),
+                (None, None) => std::fs::read(Path::new(PACKAGED).join(name))?,
             };
             let sha256 = hex::encode(digest(&SHA256, &content));
-            Ok(Arc::new(Binary { content, sha256 }))
+            io::Result::Ok(Arc::new(Binary { content, sha256 }))
         });
         let binary = read.await.map_err(io::Error::other)??;
         loaded.insert(platform.to_owned(), Arc::downgrade(&binary));

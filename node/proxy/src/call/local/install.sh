@@ -17,7 +17,6 @@
         if [ "$(id -u)" -eq 0 ]; then
             "$@"
         else
-            command -v sudo >/dev/null || fail "installing a service needs root: run this as root"
             sudo "$@"
         fi
     }
@@ -25,15 +24,22 @@
     for program in curl sha256sum base64; do
         command -v "$program" >/dev/null || fail "install $program, and run this again"
     done
+    # sudo asks for a password on the terminal, if there is one.
+    if [ -d /run/systemd/system ] && as_root true </dev/null 2>/dev/null; then
+        mode=service
+    else
+        mode=foreground
+    fi
+    [ $# -gt 0 ] || [ "$mode" = service ] ||
+        fail "an upgrade needs systemd and root; to start a sidecar, give the worker's address, as in: sh -s -- --worker 127.0.0.1:8000"
     token=$(printf %s "${PONTOON_WORKER_TOKEN-}" | tr -d ' \t\r\n')
-    if [ -z "$token" ] && [ $# -eq 0 ] && [ -d /run/systemd/system ]; then
+    if [ -z "$token" ] && [ $# -eq 0 ]; then
         # A stored token goes only to the server that has installed it.
         # shellcheck disable=SC2016 # Root's shell expands them.
         token=$(as_root sh -c 'grep -lsxF "PONTOON_INSTALL_URL=\"$1\"" /usr/local/lib/pontoon-sidecar-*/environment |
             xargs -r sed -n "s/^PONTOON_WORKER_TOKEN=\"\(.*\)\"$/\1/p"' sh "$url" </dev/null | head -n 1)
     fi
     [ -n "$token" ] || fail "set PONTOON_WORKER_TOKEN to the token that 'pontoon publish' or 'pontoon worker token' has printed"
-    [ $# -gt 0 ] || [ -d /run/systemd/system ] || fail "give the worker's address, as in: sh -s -- --worker 127.0.0.1:8000"
     platform=$(uname -s | tr '[:upper:]' '[:lower:]')-$(uname -m | sed 's/^arm64$/aarch64/')
     advice="put a build for $platform into the node's clients.installer_dir as pontoon-$platform, or install Pontoon here with cargo"
 
@@ -57,7 +63,7 @@
     expected=$(sed -n 's/^x-pontoon-sha256: *//p' "$work/headers")
     [ "$(sha256sum <"$work/pontoon" | cut -c -64)" = "$expected" ] || fail "the download is incomplete, or has a wrong checksum: run this again"
 
-    if [ ! -d /run/systemd/system ]; then
+    if [ "$mode" = foreground ]; then
         # Any of these may be mounted noexec.
         for place in home /var/tmp /tmp /dev/shm; do
             if [ "$place" = home ]; then
@@ -68,6 +74,7 @@
             if (mkdir -p "${binary%/*}" && cp "$work/pontoon" "$binary.$$" && chmod 755 "$binary.$$" && mv -f "$binary.$$" "$binary" &&
                 "$binary" --version </dev/null) 2>/dev/null; then
                 rm -rf "$work"
+                export PONTOON_INSTALL_URL="$url"
                 exec "$binary" sidecar --install "$@" </dev/null
             fi
             rm -f "$binary" 2>/dev/null || true

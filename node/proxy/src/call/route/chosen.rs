@@ -55,7 +55,7 @@ impl<J: SessionService> Call<'_, J> {
                 "x-pontoon-worker must be the id, name or host of one of its workers: see `pontoon worker list`".to_owned(),
             ),
             several => {
-                let ids = several.iter().take(CANDIDATES_MAX).map(|(_, id)| id.to_string());
+                let ids = several.iter().take(CANDIDATES_MAX).map(|(_, id)| self.cx.balancer.describe_worker(*id));
                 let ids = Vec::from_iter(ids).join(", ");
                 (Fault::FunctionNotFound, format!("x-pontoon-worker matches several workers; use an id: {ids}"))
             }

@@ -276,6 +276,10 @@ impl Balance for Fake {
         Vec::new()
     }
 
+    fn describe_worker(&self, id: pontoon_proto::id::WorkerId) -> String {
+        id.to_string()
+    }
+
     fn has_several_workers(&self, _: VersionId) -> bool {
         false
     }
