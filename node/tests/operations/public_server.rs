@@ -99,3 +99,24 @@ fn k_ops_3_service_is_checked_installed_upgraded_and_removed() {
         ],
     );
 }
+
+#[test]
+fn k_ops_3_k_end_3_lines_of_the_guide_attach_each_kind_of_machine() {
+    let Some(output) = Machines::run("pontoon/node/tests/machines/gpu-machines") else {
+        return;
+    };
+    assert_contains_all(
+        &output,
+        &[
+            "failed download: 7",
+            "A rented container: drained",
+            "Slurm: drained",
+            "This machine has no systemd, so the sidecar runs in the foreground",
+            "the port 127.0.0.1:8000 is taken by a server of user 5002",
+            "No service is installed",
+            "\"twin\" matches 2 workers",
+            "services: pontoon-sidecar-127.0.0.1-8010 pontoon-sidecar-127.0.0.1-8011 pontoon-sidecar-twin\n",
+            "the upgrade has kept the variables",
+        ],
+    );
+}
