@@ -302,15 +302,21 @@ async fn lives(
                 None
             }
             IncarnationEnd::Stopped => {
-                let finish =
-                    finishing.track_future(leave::finish_calls(incarnation, drain.clone()));
-                // An external successor does not wait for those calls.
-                if settings.command.is_empty() {
-                    tasks::spawn(tasks::Kind::Worker, "sidecar-finish", finish);
-                } else {
-                    finish.await;
-                    child.stop().await;
+                let finish = leave::finish_calls(incarnation, drain.clone());
+                let finish = tasks::spawn(
+                    tasks::Kind::Worker,
+                    "sidecar-finish",
+                    finishing.track_future(finish),
+                );
+                // An external successor does not wait for those calls, and neither does the restart of a command that has exited.
+                if child.is_running() {
+                    tokio::select! {
+                        biased;
+                        exited = child.exited() => drop(exited?),
+                        _ = finish => {}
+                    }
                 }
+                child.stop().await;
                 probe.reset();
                 None
             }
@@ -406,7 +412,7 @@ async fn live(
         cause = canary::run(incarnation) => (IncarnationEnd::Hung, cause),
         () = remote::refuses(incarnation) => (IncarnationEnd::Stopped, health::REFUSES.to_owned()),
         exited = child.exited() => match exited {
-            Ok(cause) => (IncarnationEnd::Died, cause),
+            Ok(cause) => (IncarnationEnd::Stopped, cause),
             Err(stop) => (IncarnationEnd::Refused(stop), String::new()),
         },
         () = incarnation.spent.cancelled() => (IncarnationEnd::Died, "its session has ended".to_owned()),

@@ -245,7 +245,7 @@ impl Driver {
             result = connection => Some(result),
         };
         let released = self.sender.strong_count() == 0 && !state.meter.is_finished();
-        if state.meter.is_finished() || matches!(ended, Some(Err(_))) {
+        if state.meter.is_finished() {
             state.note_worker_close();
         }
         match ended {

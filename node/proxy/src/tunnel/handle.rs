@@ -278,6 +278,13 @@ impl Lease {
         })
     }
 
+    /// The connection has ended before the response to this exchange.
+    pub(crate) fn note_close(&self) {
+        if !self.tunnel.state.was_ended_here() {
+            self.tunnel.state.note_worker_close();
+        }
+    }
+
     /// Whether the worker has certainly seen nothing of an exchange that has failed.
     pub(crate) fn is_undelivered(&self) -> bool {
         let state = &self.tunnel.state;

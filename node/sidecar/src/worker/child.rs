@@ -132,6 +132,10 @@ impl Child {
         }
     }
 
+    pub(crate) fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
     async fn delay_restart(&mut self) {
         if self.started.elapsed() >= STABLE_AFTER {
             self.backoff.reset();

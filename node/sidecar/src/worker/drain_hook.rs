@@ -15,12 +15,16 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until the worker incarnation ends.
 pub(crate) async fn run(incarnation: Arc<WorkerIncarnation>) {
-    if let Some(url) = &incarnation.settings.on_drain {
-        incarnation
-            .over
-            .run_until_cancelled(notify(&incarnation, url))
-            .await;
-    }
+    let Some(url) = &incarnation.settings.on_drain else {
+        return;
+    };
+    let mut status = incarnation.status.subscribe();
+    // A successor may have the port while the dead worker finishes its calls.
+    let is_dead = async { drop(status.wait_for(|status| status.dead.is_some()).await) };
+    tokio::select! {
+    biased;
+    () = is_dead => {}
+    _ = incarnation.over.run_until_cancelled(notify(&incarnation, url)) => {} }
 }
 
 async fn notify(incarnation: &WorkerIncarnation, url: &Uri) {

@@ -143,7 +143,7 @@ pub(crate) enum Verdict {
     Unreachable(String),
     /// Its listener is closed or replaced. Its process may still finish calls.
     Stopped(String),
-    /// It is unresponsive or unreachable for good.
+    /// It is permanently unresponsive or unreachable.
     Dead(String),
 }
 

@@ -63,7 +63,7 @@ impl PendingResponse {
             let Some(response) = lease.send(request) else {
                 return Err(StreamError::untouched());
             };
-            match response.await {
+            match response.await.inspect_err(|_| lease.note_close()) {
                 Ok(answer) => {
                     lease.note_keep_alive(answer.headers());
                     Ok(answer.map(|body| Source::message(body, Some(lease))))
