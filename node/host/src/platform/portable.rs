@@ -58,6 +58,11 @@ pub fn command_line(_pid: u32) -> Vec<u8> {
 }
 
 /// No processes are visible.
+pub fn process_user(_pid: u32) -> Option<u32> {
+    None
+}
+
+/// No processes are visible.
 pub fn pids() -> impl Iterator<Item = u32> {
     iter::empty()
 }

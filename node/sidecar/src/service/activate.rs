@@ -3,6 +3,7 @@
 use super::user::User;
 use super::{Plan, Service, Stop, failed, run, say};
 use crate::worker::first_start::REPORT;
+use crate::worker::port;
 use std::fs::{self, Permissions};
 use std::io::Write as _;
 use std::net::{TcpStream, ToSocketAddrs as _};
@@ -113,6 +114,9 @@ impl Service {
             let is_active = self.systemctl("is-active").is_ok();
             let lines = String::from_utf8_lossy(&fs::read(report).unwrap_or_default())
                 .replace(|c: char| c.is_control() && c != '\n', " ");
+            if lines.starts_with(port::TAKEN) {
+                return failure(lines);
+            }
             if !lines.is_empty() {
                 return failure(format!(
                     "{lines}\nIt ran as {} in {}: {}.",

@@ -26,7 +26,10 @@ fn open_report() -> Option<File> {
 
 /// Fails the installation that waits, if there is one.
 pub(crate) fn report(text: &str) {
-    let _or_over = open_report().map(|mut report| report.write_all(text.as_bytes()));
+    let is_empty = |report: &File| report.metadata().is_ok_and(|file| file.len() == 0);
+    let _or_over = open_report()
+        .filter(is_empty)
+        .map(|mut report| report.write_all(text.as_bytes()));
 }
 
 pub(super) struct FirstStart {

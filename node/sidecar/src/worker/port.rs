@@ -10,6 +10,9 @@ use pontoon_net::{clock, platform};
 use std::time::Duration;
 use tokio::time::sleep;
 
+/// The start of the errors of this module.
+pub(crate) const TAKEN: &str = "the port";
+
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -43,7 +46,7 @@ pub(crate) async fn wait_until_free(settings: &Settings) -> Result<(), Stop> {
     Ok(())
 }
 
-/// The error if one of the worker's ports belongs to the worker of another sidecar, whose sockets this one can see.
+/// The error if one of the worker's ports belongs to the worker of another sidecar.
 pub(crate) fn of_another_sidecar(settings: &Settings) -> Option<String> {
     ports(settings).find_map(|port| {
         let sockets = port.sockets()?;
@@ -52,26 +55,33 @@ pub(crate) fn of_another_sidecar(settings: &Settings) -> Option<String> {
                 .into_iter()
                 .any(|member| has_socket(member, &sockets))
         };
-        let mut supervisors = platform::pids()
-            .filter(|pid| platform::command_line(*pid).starts_with(b"pontoon\0supervise\0"));
-        (!has_port(std::process::id()) && supervisors.any(has_port))
+        if has_port(std::process::id()) {
+            return None;
+        }
+        // Another user's sockets are not visible, so any sidecar of that user counts.
+        let user = other_user(port);
+        platform::pids()
+            .filter(|pid| platform::command_line(*pid).starts_with(b"pontoon\0supervise\0"))
+            .any(|pid| has_port(pid) || user.is_some() && platform::process_user(pid) == user)
             .then(|| taken(port, "the worker of another sidecar"))
     })
 }
 
-/// A listener of root or of this user may be a container that has outlived its sidecar.
 fn of_another_user(port: &Target) -> Option<String> {
+    other_user(port).map(|user| taken(port, &format!("a server of user {user}")))
+}
+
+/// The user of a port's listener. One of root or of this user may be a container that has outlived its sidecar.
+fn other_user(port: &Target) -> Option<u32> {
     let own = rustix::process::geteuid().as_raw();
-    let user = port
-        .listening_users()
+    port.listening_users()
         .into_iter()
-        .find(|user| ![0, own].contains(user))?;
-    Some(taken(port, &format!("a server of user {user}")))
+        .find(|user| ![0, own].contains(user))
 }
 
 fn taken(port: &Target, by: &str) -> String {
     format!(
-        "the port {port} is taken by {by}: stop that, or give the command and --worker another port"
+        "{TAKEN} {port} is taken by {by}: stop that, or give the command and --worker another port"
     )
 }
 
