@@ -37,7 +37,7 @@ const SYSTEMD_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin";
 /// The groups that own GPU devices.
 const GPU_GROUPS: [&str; 2] = ["video", "render"];
 
-/// What `--install` does on this machine.
+/// The effect of `--install` on this machine.
 pub(super) enum Mode {
     Service,
     /// It runs the plain sidecar, for this reason.
@@ -115,7 +115,7 @@ impl Service {
             .collect()
     }
 
-    /// The service at this address; else one of that name whose server is gone; else a new one.
+    /// The service at this address; else one of that name whose address has no listener; else a new one.
     fn for_installation(options: &Options) -> Self {
         let mut namesakes = Self::namesakes(options);
         let same = namesakes
@@ -129,8 +129,8 @@ impl Service {
         match (replaced, &options.name) {
             (Some(index), _) => namesakes.swap_remove(index).0,
             (None, Some(name)) if !namesakes.is_empty() => {
-                let mut numbered =
-                    (2..).map(|number| Self::labelled(&format!("{name:.190}.{number}")));
+                let mut numbered = (2..)
+                    .map(|number| Self::named(format!("{}_{number}", Self::labelled(name).name)));
                 numbered
                     .find(|service| !service.unit.exists())
                     .unwrap_or_else(|| Self::first_of(options))
@@ -139,15 +139,22 @@ impl Service {
         }
     }
 
-    /// The address matters only if several services have the name, because an only one may have moved since its line was printed.
+    /// A printed line runs the service's own binary. It also works after the service has moved to another address.
     fn for_removal(options: &Options) -> Option<Self> {
         let mut namesakes = Self::namesakes(options);
         if namesakes.is_empty() {
             return Some(Self::first_of(options)).filter(|service| service.unit.exists());
         }
-        let is_only = namesakes.len() == 1;
-        namesakes.retain(|(_, address)| is_only || *address == options.worker);
-        namesakes.pop().map(|(service, _)| service)
+        let own = std::env::current_exe().ok();
+        let same = namesakes
+            .iter()
+            .position(|(_, address)| *address == options.worker);
+        let index = same.or_else(|| {
+            namesakes
+                .iter()
+                .position(|(service, _)| service.binary().canonicalize().ok() == own)
+        })?;
+        Some(namesakes.swap_remove(index).0)
     }
 
     fn installed() -> Vec<Self> {
