@@ -24,8 +24,8 @@ const SECONDS_MAX: &str = "90";
 /// First lines of blocks that are only parsed. `chaos/recipes` runs all but the first.
 const PARSED_BLOCKS: [&str; 4] = ["# Needs ", "# Server\n", "# Each worker\n", "# Client\n"];
 
-/// A page that is only parsed, because [`super::getting_started`] runs it on three machines.
-const PARSED_PAGE: &str = "3-deploy.md";
+/// The pages that are only parsed, because [`super::getting_started`] and [`super::public_server`] run them on several machines.
+const PARSED_PAGES: [&str; 2] = ["3-deploy.md", "gpu-machines.md"];
 
 /// This page kills a node, so it runs last.
 const LAST_PAGE: &str = "1-try-locally.md";
@@ -166,7 +166,10 @@ fn commands_of_the_guides_run_as_written() {
 
     let mut checked = 0;
     for page in pages() {
-        let script = Script::new(&read(&page), page.ends_with(PARSED_PAGE));
+        let script = Script::new(
+            &read(&page),
+            PARSED_PAGES.iter().any(|name| page.ends_with(name)),
+        );
         let directory = home.join(page.file_name().expect("a name"));
         let examples = directory.join("docs/examples");
         fs::create_dir_all(&examples).expect("a new directory");
