@@ -1,5 +1,7 @@
 //! The seeded simulation: a few seeds pass, a seed replays exactly, and the checks detect planted bugs.
 
+mod support;
+
 use std::process::{Command, Output};
 
 /// The number of further seeds in which a planted bug must be found if its recorded seed no longer finds it.
@@ -35,9 +37,19 @@ fn failed_seed_fails_a_run_of_several() {
 
 #[test]
 fn seed_replays_exactly() {
+    // h2 expires reset streams by the real clock, so that must stand almost still.
+    let replay = |seed| {
+        let program = env!("CARGO_BIN_EXE_pontoon-chaos");
+        Command::new("faketime")
+            .args(["-f", "+0 x0.0001", program, "sim", "--seed", seed])
+            .output()
+    };
     // The second seed draws an outage.
     for seed in ["1", "2"] {
-        let [first, again] = [(); 2].map(|()| text(&simulate(&["--seed", seed]).stdout));
+        let [Ok(first), Ok(again)] = [seed; 2].map(replay) else {
+            return support::report_skipped("faketime is not installed");
+        };
+        let [first, again] = [first, again].map(|output| text(&output.stdout));
         assert!(first.contains("the digest of all packets"), "{first}");
         for (one, other) in first.lines().zip(again.lines()) {
             assert_eq!(one, other);
