@@ -78,7 +78,7 @@ fn k_end_2_detached_job_ends_with_its_worker_its_supervisor_or_its_sidecar() {
 
 #[test]
 fn k_end_2_server_outlives_its_script_after_a_sigterm_to_the_whole_job() {
-    let script = "sh -c 'trap \"sleep 1; echo finished 1; exit\" TERM; echo pids $0 $1 $$; tail -f /dev/null & wait' $PPID $$; :";
+    let script = "sh -c 'trap \"timeout 1 tail -f /dev/null; echo finished 1; exit\" TERM; echo pids $0 $1 $$; tail -f /dev/null & wait' $PPID $$; :";
     let sidecar = start(&mut Command::new(PONTOON), script);
     for pid in printed(&sidecar, "pids ").into_iter().rev() {
         send(pid, Signal::TERM);

@@ -105,7 +105,7 @@ fn c_rsm_6_protection_is_the_minimum_however_the_client_left() {
 
 #[test]
 fn c_que_2_session_yields_to_its_user_once_its_client_is_no_longer_awaited() {
-    let crashes: fn(&mut World) = |world| drop(world.depart(1, at(3, 1), 2, BROKEN));
+    let crashes: fn(&mut World) = |world| _ = world.depart(1, at(3, 1), 2, BROKEN);
     let is_drained: fn(&mut World) = |world| {
         world.apply(Command::Interrupt { id: session(1) });
         world.depart(1, at(3, 1), 2, BROKEN);
@@ -123,7 +123,7 @@ fn c_que_2_session_yields_to_its_user_once_its_client_is_no_longer_awaited() {
         (crashes, false),
         (is_drained, true),
         (requests_a_window, true),
-        (|world| drop(world.lost(at(3, 1))), true),
+        (|world| _ = world.lost(at(3, 1)), true),
     ] {
         let mut world = world(2, HOUR_MS, Recycling::Off);
         open_as(&mut world, 1, 1, Some(1), 1);
