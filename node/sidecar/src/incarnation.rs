@@ -55,7 +55,7 @@ pub(super) const LOCALHOST: &str = "localhost";
 /// The end reasons which mean that the session's slot was reassigned.
 const GIVEN_AWAY: [&str; 2] = ["preempted", "superseded"];
 
-/// The end reason of a session whose process no longer accepts connections. That may still finish its calls.
+/// The end reason of a session whose process no longer accepts connections. The process may still finish its calls.
 const WORKER_LOST: &str = "worker_lost";
 
 /// Sends responses to the node that a message came from.
@@ -318,7 +318,7 @@ impl WorkerIncarnation {
         true
     }
 
-    /// The end of `--drain-timeout`, which the first call starts.
+    /// The end of `--drain-timeout`. That starts when this function first runs: at SIGTERM, or when the worker stops.
     pub(super) fn drain_deadline(&self) -> Instant {
         *self
             .drain_deadline
