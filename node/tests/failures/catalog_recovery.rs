@@ -29,6 +29,15 @@ fn assert_rejected(folder: &Path, node: &str, more: &[&str], expected: &str) {
     assert!(error.contains(expected), "{error}");
 }
 
+/// Waits until a node's catalog has this many nodes. Each registers some time after it has joined its groups.
+#[track_caller]
+fn await_registered(node: &Member, count: usize) {
+    wait::until(WITHIN, "all nodes are registered", || {
+        let nodes = node.ask(ADMIN_TOKEN, &["node", "list"])?;
+        (nodes.as_array()?.len() == count).then_some(())
+    });
+}
+
 /// Starts three nodes, and waits until each has all of them in its catalog.
 #[track_caller]
 fn start_three(folder: &Path) -> (Vec<Settings>, [Member; 3]) {
@@ -36,10 +45,7 @@ fn start_three(folder: &Path) -> (Vec<Settings>, [Member; 3]) {
     let nodes = small_cluster::start(folder, &settings);
     for node in &nodes {
         await_three_voters(node);
-        wait::until(WITHIN, "all nodes are registered", || {
-            let nodes = node.ask(ADMIN_TOKEN, &["node", "list"])?;
-            (nodes.as_array()?.len() == 3).then_some(())
-        });
+        await_registered(node, 3);
     }
     (settings, nodes.try_into().ok().expect("three nodes"))
 }
@@ -224,7 +230,7 @@ fn write_and_kill(settings: &Settings, folder: &Path) {
     for tenants in [&["early"][..], &["late-1", "late-2", "late-3"]] {
         let node = settings.start("n1", folder);
         // A catalog that ends before the node's registration is not worth a recovery.
-        node.joins(ADMIN_TOKEN);
+        await_registered(&node, 1);
         tenants.iter().for_each(|name| create_tenant(&node, name));
         node.kill();
     }
@@ -239,6 +245,7 @@ fn o_dmg_1_damaged_sole_voter_follows_a_catalog_that_was_recovered_from_its_lear
     let n1 = first.start("n1", &folder);
     let n2 = second.start("n2", &folder);
     n2.joins(ADMIN_TOKEN);
+    await_registered(&n2, 2);
     create_tenant(&n2, "kept");
     n1.kill();
     n2.kill();
