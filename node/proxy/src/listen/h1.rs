@@ -1,9 +1,10 @@
 //! Serves one HTTP/1.1 client connection, turning its requests into calls one at a time.
 //!
-//! hyper is the codec. This file decides when the connection closes (idle timeout, header timeout, drain), and handles
-//! upgrades to WebSocket and HTTP/2.
+//! hyper is the codec, and [`h1_state`] decides when the connection closes. This file also handles upgrades to WebSocket and
+//! HTTP/2.
 
 use super::acceptor::ClientStream;
+use super::h1_state::{self, Activity, Decision, Event, Input, Shutdown, State};
 use super::h1_stream::{Signals, Stream};
 use super::h2::{self, LAST_CALLS};
 use super::h2c;
@@ -31,7 +32,6 @@ use pontoon_net::tasks::{self, Kind};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::Poll;
 use tokio::sync::oneshot;
 
@@ -117,11 +117,8 @@ async fn run<J: SessionService>(
     draining: &Draining,
     limits: Limits,
 ) -> Ran {
-    let heard = &signals.heard;
-    let mut going = None;
-    // The deadline at which the connection is aborted even with a call in flight.
-    let mut ends = None;
-    let mut head_since = None;
+    let mut shutdown = Shutdown::No;
+    let mut headers_since = None;
     let mut sweep = clock::now();
     let mut drained = draining.at(Stage::Draining);
     loop {
@@ -130,44 +127,29 @@ async fn run<J: SessionService>(
         if now >= sweep {
             sweep = connection.sweep(now, now + limits.idle);
         }
-        head_since = if heard.load(Ordering::Relaxed) && calls == 0 {
-            head_since.or(Some(now))
-        } else {
-            None
+        let state = signals.state();
+        headers_since = headers_since
+            .or(Some(now))
+            .filter(|_| state.input == Input::Headers && calls == 0);
+        let activity = match headers_since {
+            Some(since) => Activity::Headers(since),
+            None if calls == 0 => Activity::IdleSince(idle_since),
+            None => Activity::Call,
         };
-        if head_since.is_some_and(|since| now >= since + limits.handshake) {
-            return Ran::Cut(CloseReason::Mute);
-        }
-        if ends.is_some_and(|at| now >= at) {
-            signals.cut.store(calls > 0, Ordering::Relaxed);
-            return Ran::Cut(CloseReason::Drained);
-        }
-        // A client that has half-closed may still be waiting for the response, but only if it marked this request as
-        // its last. Otherwise it has left.
-        let ended = signals.ended.load(Ordering::Relaxed);
-        if ended && calls > 0 && !signals.last.load(Ordering::Relaxed) {
-            return Ran::Cut(
-                going
-                    .filter(|reason| *reason == CloseReason::Drained)
-                    .unwrap_or(CloseReason::Broken),
-            );
-        }
-        let served = signals.served.load(Ordering::Relaxed);
-        let patience = if served {
-            limits.idle_http1
-        } else {
-            limits.idle
-        };
-        let idle = going.is_none() && calls == 0 && head_since.is_none();
-        if idle && now >= idle_since + patience {
-            serving.as_mut().graceful_shutdown();
-            going = Some(CloseReason::Idle);
-        }
-        let due = match head_since {
-            Some(since) => since + limits.handshake,
-            None if idle => idle_since + patience,
-            // The end of a call doesn't wake this task, so it has to poll.
-            None => ends.unwrap_or(now + limits.idle.min(patience)),
+        let due = match h1_state::decide(state, activity, shutdown, &limits, now) {
+            Decision::WaitUntil(due) => due,
+            Decision::CloseIdle => {
+                serving.as_mut().graceful_shutdown();
+                shutdown = Shutdown::Idle;
+                continue;
+            }
+            Decision::Drop(reason) => return Ran::Cut(reason),
+            Decision::Abort => {
+                if calls > 0 {
+                    signals.step(Event::Abort);
+                }
+                return Ran::Cut(CloseReason::Drained);
+            }
         };
         let other = OnWake::new(async move {
             tokio::select! {
@@ -177,18 +159,18 @@ async fn run<J: SessionService>(
                 () = tokio::time::sleep_until(due.min(sweep)) => Wake::Check,
             }
         });
-        let expected = head_since.is_some();
+
         let turn = poll_fn(|task| {
             if let Poll::Ready(result) = serving.as_mut().poll(task) {
                 return Poll::Ready(Some(result));
             }
-            // Bytes that arrive during a call belong to that call.
             if connection.idle().0 > 0 {
-                heard.store(false, Ordering::Relaxed);
+                signals.step(Event::InCall);
             }
             // Request headers have started or completed, so a different timeout applies now.
-            let same = heard.load(Ordering::Relaxed) == expected
-                && signals.served.load(Ordering::Relaxed) == served;
+            let State { input, request } = signals.state();
+            let same = (input == Input::Headers) == headers_since.is_some()
+                && request.is_some() == state.request.is_some();
             if same {
                 Poll::Pending
             } else {
@@ -197,19 +179,20 @@ async fn run<J: SessionService>(
         });
         tokio::select! {
             biased;
-            () = &mut drained, if ends.is_none() => {
-                if going == Some(CloseReason::Drained) {
-                    ends = Some(clock::now() + LAST_CALLS);
+            () = &mut drained, if !matches!(shutdown, Shutdown::Stopping(_)) => {
+                if shutdown == Shutdown::Draining {
+                    shutdown = Shutdown::Stopping(clock::now() + LAST_CALLS);
                     continue;
                 }
-                // Responses have `connection: close` from here on.
                 serving.as_mut().graceful_shutdown();
-                going = Some(CloseReason::Drained);
+                shutdown = Shutdown::Draining;
                 drained = draining.at(Stage::Stopped);
             }
             turn = turn => if let Some(result) = turn {
-                signals.cut.store(result.is_err(), Ordering::Relaxed);
-                return Ran::Over(result, going);
+                if result.is_err() {
+                    signals.step(Event::Abort);
+                }
+                return Ran::Over(result, shutdown.reason());
             },
             wake = other => if let Wake::Sweep = wake {
                 sweep = clock::now();
@@ -288,19 +271,20 @@ impl<J: SessionService> Service<Request<Incoming>> for Calls<J> {
 
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
         let signals = &self.signals;
-        signals.heard.store(false, Ordering::Relaxed);
-        signals.served.store(true, Ordering::Relaxed);
+
         let http10 = request.version() == Version::HTTP_10;
         let says = |what: &[u8]| {
             headers::items(request.headers(), &CONNECTION).any(|one| one.eq_ignore_ascii_case(what))
         };
         let last = says(b"close") || http10 && !says(b"keep-alive");
-        signals.http10.store(http10, Ordering::Relaxed);
-        signals.last.store(last, Ordering::Relaxed);
+        signals.step(Event::Request(h1_state::Request {
+            is_last: last,
+            is_http10: http10,
+        }));
         request = match self.upgrade_to_http2(request) {
             Some(request) => request,
             None => {
-                signals.switched.store(true, Ordering::Relaxed);
+                signals.step(Event::Upgrade);
                 return Box::pin(std::future::ready(Ok(switching())));
             }
         };
@@ -324,8 +308,9 @@ impl<J: SessionService> Service<Request<Incoming>> for Calls<J> {
         let signals = Arc::clone(signals);
         Box::pin(async move {
             let answer = answer.await.map_err(|_dropped| Cut)?;
-            let switches = answer.status() == StatusCode::SWITCHING_PROTOCOLS;
-            signals.switched.store(switches, Ordering::Relaxed);
+            if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
+                signals.step(Event::Upgrade);
+            }
             Ok(answer)
         })
     }

@@ -2,37 +2,42 @@
 //! client's half-close, and resetting the connection so that an aborted response doesn't look complete.
 
 use super::acceptor::ClientStream;
+use super::h1_state::{Event, State};
 use crate::call::exchange::interim::Interim;
 use crate::io::linger::Linger;
 use crate::io::prefixed::Prefixed;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Flags shared by a connection's task, its calls and its stream.
+/// The state that a connection's task, its calls and its stream share.
 #[derive(Debug, Default)]
 pub(super) struct Signals {
-    /// Bytes have arrived that don't form a request yet.
-    pub(super) heard: AtomicBool,
-    /// The client has closed its sending half.
-    pub(super) ended: AtomicBool,
-    /// The current request is marked as the last, so its client may half-close.
-    pub(super) last: AtomicBool,
-    /// The client uses HTTP/1.0, where closing the connection can end a response. Only a reset shows that it was
-    /// aborted.
-    pub(super) http10: AtomicBool,
-    /// A response was aborted.
-    pub(super) cut: AtomicBool,
-    /// At least one request has arrived.
-    pub(super) served: AtomicBool,
-    /// The connection is being upgraded, so the new protocol does all reading.
-    pub(super) switched: AtomicBool,
+    state: Mutex<State>,
     /// Interim responses to write before the final one.
     pub(super) interim: Arc<Interim>,
+}
+
+impl Signals {
+    pub(super) fn state(&self) -> State {
+        *self.state.lock()
+    }
+
+    pub(super) fn step(&self, event: Event) {
+        self.state.lock().step(event);
+    }
+
+    /// Records the end of the client's input, and wakes the connection's task for it.
+    fn end(&self, event: Event) {
+        if self.state().is_open() {
+            self.step(event);
+            self.interim.news.notify_one();
+        }
+    }
 }
 
 /// The socket of an HTTP/1.1 connection.
@@ -76,11 +81,7 @@ impl Stream {
     /// Reads ahead to detect a disconnect, because the codec doesn't read while a request waits for its response.
     fn look_ahead(&mut self, cx: &mut Context<'_>) {
         let signals = &self.signals;
-        if std::mem::take(&mut self.reads)
-            || self.io.has_unread()
-            || signals.ended.load(Ordering::Relaxed)
-            || signals.switched.load(Ordering::Relaxed)
-        {
+        if std::mem::take(&mut self.reads) || self.io.has_unread() || !signals.state().is_open() {
             return;
         }
         let mut room = [0; AHEAD];
@@ -90,22 +91,15 @@ impl Stream {
             Poll::Ready(Ok(())) if !ahead.filled().is_empty() => {
                 self.io.unread(ahead.filled());
             }
-            Poll::Ready(read) => {
-                // After a reset the client is not waiting for a response, even to its last request.
-                if read.is_err() {
-                    signals.last.store(false, Ordering::Relaxed);
-                }
-                signals.ended.store(true, Ordering::Relaxed);
-                signals.interim.news.notify_one();
-            }
+            Poll::Ready(Ok(())) => signals.end(Event::Eof),
+            Poll::Ready(Err(_)) => signals.end(Event::Reset),
         }
     }
 }
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        let signals = &self.signals;
-        if signals.cut.load(Ordering::Relaxed) && signals.http10.load(Ordering::Relaxed) {
+        if self.signals.state().needs_reset() {
             self.io.get_mut().reset_on_close();
         }
     }
@@ -124,9 +118,9 @@ impl AsyncRead for Stream {
         this.reads = read.is_pending();
         ready!(read)?;
         if buf.filled().len() > before {
-            this.signals.heard.store(true, Ordering::Relaxed);
-        } else if room > 0 && !this.signals.ended.swap(true, Ordering::Relaxed) {
-            this.signals.interim.news.notify_one();
+            this.signals.step(Event::Bytes);
+        } else if room > 0 {
+            this.signals.end(Event::Eof);
         }
         Poll::Ready(Ok(()))
     }
@@ -166,8 +160,7 @@ impl AsyncWrite for Stream {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.signals.cut.load(Ordering::Relaxed) && this.signals.http10.load(Ordering::Relaxed) {
-            // A graceful close would make the response look complete.
+        if this.signals.state().needs_reset() {
             return Poll::Ready(Ok(()));
         }
         this.linger.poll_shutdown(&mut this.io, cx)

@@ -10,6 +10,7 @@ mod authority;
 mod frames;
 mod guard;
 mod h1;
+mod h1_state;
 mod h1_stream;
 mod h2;
 mod h2c;
