@@ -27,6 +27,39 @@ const UNREACHABLE_POLL: Duration = Duration::from_millis(100);
 /// The delays between the failed dials of one call.
 const REDIAL: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
+/// The step after a failed dial.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Redial {
+    /// Dial again as soon as the worker is reachable.
+    Immediately,
+    /// Ask the directory whether the session has ended, and otherwise dial again after a delay.
+    IfSessionLives,
+    Never(Fault),
+}
+
+/// Whether the sidecar must check that the worker has not seen an earlier attempt. An existing tunnel would bypass that.
+fn needs_own_tunnel(purpose: Purpose) -> bool {
+    matches!(
+        purpose,
+        Purpose::Retry {
+            unless_delivered: Some(_)
+        }
+    )
+}
+
+fn decide(error: TunnelError, purpose: Purpose) -> Redial {
+    match error {
+        TunnelError::Outage => Redial::Immediately,
+        _ if needs_own_tunnel(purpose) => Redial::Never(Fault::WorkerLost),
+        TunnelError::Full => Redial::Never(Fault::RateExceeded),
+        TunnelError::SpeaksHttp1 => Redial::Never(Fault::WorkerSpeaksHttp1),
+        TunnelError::Closed
+        | TunnelError::NotAttached
+        | TunnelError::NoDial
+        | TunnelError::Busy => Redial::IfSessionLives,
+    }
+}
+
 /// One client connection's membership in a session. Dropping it leaves the session.
 pub struct JoinedSession {
     sessions: Sessions,
@@ -108,7 +141,7 @@ impl JoinedSession {
         TunnelRequest::new(kind, left.min(port.dial_timeout(worker, timeouts::TUNNEL)))
     }
 
-    /// A new tunnel to the session's worker. While the worker is unreachable, this waits for it until `deadline` (K-ATT-6).
+    /// Dials the session's worker once. While the worker is unreachable, this waits for it until `deadline` (K-ATT-6).
     pub(super) async fn tunnel(
         &self,
         request: TunnelRequest,
@@ -116,23 +149,23 @@ impl JoinedSession {
     ) -> Result<Tunnel, TunnelError> {
         let target = &self.local.target;
         let last_outage = || self.replica()?.contact(target.binding.worker)?.last_outage;
-        loop {
-            while self.is_unreachable() {
-                if clock::now() >= deadline {
-                    return Err(TunnelError::NotAttached);
-                }
-                sleep_until(deadline.min(clock::now() + UNREACHABLE_POLL)).await;
+        while self.is_unreachable() {
+            if clock::now() >= deadline {
+                return Err(TunnelError::NotAttached);
             }
-            let before = last_outage();
-            let timeout = self.request(request.kind, deadline).timeout;
-            let request = TunnelRequest { timeout, ..request };
-            match self.sessions.0.upstream.tunnel(target, request).await {
-                // An outage has overlapped this attempt.
-                Err(TunnelError::NotAttached | TunnelError::NoDial)
-                    if clock::now() < deadline
-                        && (self.is_unreachable() || last_outage() != before) => {}
-                result => return result,
+            sleep_until(deadline.min(clock::now() + UNREACHABLE_POLL)).await;
+        }
+        let before = last_outage();
+        let timeout = self.request(request.kind, deadline).timeout;
+        let request = TunnelRequest { timeout, ..request };
+        match self.sessions.0.upstream.tunnel(target, request).await {
+            Err(TunnelError::NotAttached | TunnelError::NoDial)
+                if clock::now() < deadline
+                    && (self.is_unreachable() || last_outage() != before) =>
+            {
+                Err(TunnelError::Outage)
             }
+            result => result,
         }
     }
 
@@ -170,27 +203,33 @@ impl JoinedSession {
         Ok(tunnel)
     }
 
-    /// Decides about a failed dial: `Ok` if another may succeed, and otherwise the call's error. The home group knows whether the
-    /// session has ended.
-    async fn check_retry(&self, error: TunnelError, deadline: Instant) -> Result<(), Fault> {
-        let sessions = &self.sessions;
+    /// Gets a stream from an existing tunnel, or else from one dial.
+    async fn try_stream(
+        &self,
+        kind: CallKind,
+        purpose: Purpose,
+        deadline: Instant,
+    ) -> Result<WorkerStream, TunnelError> {
+        let dial = || self.new_tunnel(kind, purpose, deadline);
+        let found = if needs_own_tunnel(purpose) {
+            // Boxed, because most calls don't need its memory.
+            Box::pin(async { self.tunnels.add(kind, dial().await?).await }).await
+        } else {
+            self.tunnels.stream(kind, dial).await
+        };
+        found.map(|(_, stream)| stream)
+    }
+
+    /// Fails if the session's home group knows that it has ended.
+    async fn check_session(&self, deadline: Instant) -> Result<(), Fault> {
         let target = &self.local.target;
-        tracing::info!(session = %target.id, worker = %target.binding.worker, %error, "no tunnel to the session's worker");
-        match error {
-            TunnelError::Full => return Err(Fault::RateExceeded),
-            TunnelError::SpeaksHttp1 => return Err(Fault::WorkerSpeaksHttp1),
-            TunnelError::Closed
-            | TunnelError::NotAttached
-            | TunnelError::NoDial
-            | TunnelError::Busy => {}
-        }
-        let group = sessions.0.cluster.region(target.region);
+        let group = self.sessions.0.cluster.region(target.region);
         let group = group.ok_or(Fault::DirectoryUnavailable)?;
-        let state = sessions.read_for(&group, target.id, deadline).await?;
-        state.session(target.id).ok_or(Fault::SessionNotFound)?;
-        (clock::now() < deadline)
-            .then_some(())
-            .ok_or(Fault::NoWorkerInTime)
+        let state = self.sessions.read_for(&group, target.id, deadline).await?;
+        state
+            .session(target.id)
+            .map(drop)
+            .ok_or(Fault::SessionNotFound)
     }
 
     /// Retries after a failed dial, until the deadline (C-ERR-7).
@@ -201,21 +240,24 @@ impl JoinedSession {
         purpose: Purpose,
         deadline: Instant,
     ) -> Result<WorkerStream, Fault> {
+        let target = &self.local.target;
         let mut backoff = REDIAL;
         loop {
-            self.check_retry(error, deadline).await?;
-            let retry_at = clock::now() + backoff.next_delay();
-            if retry_at >= deadline {
-                sleep_until(deadline).await;
-                return Err(Fault::NoWorkerInTime);
+            tracing::info!(session = %target.id, worker = %target.binding.worker, %error, "no tunnel to the session's worker");
+            match decide(error, purpose) {
+                Redial::Immediately => {}
+                Redial::IfSessionLives => {
+                    self.check_session(deadline).await?;
+                    let retry_at = clock::now() + backoff.next_delay();
+                    sleep_until(retry_at.min(deadline)).await;
+                    if retry_at >= deadline {
+                        return Err(Fault::NoWorkerInTime);
+                    }
+                }
+                Redial::Never(fault) => return Err(fault),
             }
-            sleep_until(retry_at).await;
-            match self
-                .tunnels
-                .stream(kind, || self.new_tunnel(kind, purpose, deadline))
-                .await
-            {
-                Ok((_, stream)) => return Ok(stream),
+            match self.try_stream(kind, purpose, deadline).await {
+                Ok(stream) => return Ok(stream),
                 Err(next) => error = next,
             }
         }
@@ -245,21 +287,9 @@ impl SessionHandle for JoinedSession {
             return Err(Fault::SessionNotFound);
         }
         self.check_name()?;
-        // The slow paths are boxed, because most calls don't need their memory.
-        let dial = || self.new_tunnel(kind, purpose, deadline);
-        if let Purpose::Retry {
-            unless_delivered: Some(_),
-        } = purpose
-        {
-            // An existing tunnel would bypass the sidecar's check.
-            let added = Box::pin(async { self.tunnels.add(kind, dial().await?).await }).await;
-            return added
-                .map(|(_, stream)| stream)
-                .map_err(|_| Fault::WorkerLost);
-        }
-        let error = match self.tunnels.stream(kind, dial).await {
+        let error = match self.try_stream(kind, purpose, deadline).await {
             // A dial may have taken long.
-            Ok((_, stream)) => return self.check_name().map(|()| stream),
+            Ok(stream) => return self.check_name().map(|()| stream),
             Err(error) => error,
         };
         let stream = Box::pin(self.redial(error, kind, purpose, deadline)).await?;
@@ -326,6 +356,36 @@ impl Drop for JoinedSession {
             && !local.is_ended()
         {
             self.sessions.leave(local, seq, departure);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::relay::AttemptId;
+
+    #[test]
+    fn c_err_7_dial_is_repeated_unless_it_cannot_succeed_or_the_call_may_have_run() {
+        let checked = Purpose::Retry {
+            unless_delivered: Some(AttemptId::MIN),
+        };
+        for (error, purpose, expected) in [
+            (TunnelError::Outage, Purpose::Normal, Redial::Immediately),
+            (TunnelError::Outage, checked, Redial::Immediately),
+            (TunnelError::NoDial, Purpose::Normal, Redial::IfSessionLives),
+            (
+                TunnelError::NoDial,
+                checked,
+                Redial::Never(Fault::WorkerLost),
+            ),
+            (
+                TunnelError::Full,
+                Purpose::Normal,
+                Redial::Never(Fault::RateExceeded),
+            ),
+        ] {
+            assert_eq!(decide(error, purpose), expected, "{purpose:?}");
         }
     }
 }

@@ -39,4 +39,7 @@ pub(crate) enum TunnelError {
     SpeaksHttp1,
     #[error("the tunnel closed before its first call")]
     Closed,
+    /// The worker was unreachable for a part of the dial, so the failure says nothing about its session.
+    #[error("an outage of the worker interrupted the dial")]
+    Outage,
 }
