@@ -4,71 +4,149 @@
 use super::raw::{Listen, Raw};
 use super::{ConfigError, bad};
 use pontoon_proxy::proxies::{Proxies, Range};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
-/// Checks listeners and advertised addresses. `tls` and `front` say whether there is TLS between nodes
-/// and towards clients.
+/// An enabled listener.
+struct Listener<'a> {
+    /// Its key in `[listen]` and `[advertise]`.
+    key: &'static str,
+    address: SocketAddr,
+    advertised: Advertised<'a>,
+    transport: Transport,
+}
+
+/// The address at which other machines reach a listener.
+#[derive(Clone, Copy)]
+enum Advertised<'a> {
+    /// The listener's own.
+    Own,
+    Configured(&'a str),
+    /// It may be that of `listen.client_tls`, while the plaintext port stays on loopback.
+    MaybeTls(&'a str),
+    Never,
+}
+
+#[derive(Clone, Copy)]
+enum Transport {
+    Tls,
+    /// Plaintext, because `[tls]` is not set.
+    Unconfigured,
+    /// The client port never has TLS.
+    Plaintext,
+}
+
+/// `tls` and `front` say whether there is TLS between nodes and towards clients.
+fn enabled(raw: &Raw, tls: bool, front: bool) -> Vec<Listener<'_>> {
+    let Raw {
+        listen, advertise, ..
+    } = raw;
+    fn of<'a>(
+        key: &'static str,
+        address: SocketAddr,
+        advertised: Option<&'a String>,
+        has_tls: bool,
+    ) -> Listener<'a> {
+        Listener {
+            key,
+            address,
+            advertised: advertised.map_or(Advertised::Own, |text| Advertised::Configured(text)),
+            transport: if has_tls {
+                Transport::Tls
+            } else {
+                Transport::Unconfigured
+            },
+        }
+    }
+    let client = Listener {
+        key: "client",
+        address: listen.client,
+        advertised: match &advertise.client {
+            Some(text) if front => Advertised::MaybeTls(text),
+            Some(text) => Advertised::Configured(text),
+            None => Advertised::Own,
+        },
+        transport: Transport::Plaintext,
+    };
+    let client_tls = front.then_some(Listener {
+        key: "client_tls",
+        address: listen.client_tls,
+        advertised: Advertised::Never,
+        transport: Transport::Tls,
+    });
+    let others = [
+        of("worker", listen.worker, advertise.worker.as_ref(), tls),
+        of("peer", listen.peer, advertise.peer.as_ref(), tls),
+        of("admin", listen.admin, advertise.admin.as_ref(), tls),
+        of("ops", listen.ops, advertise.ops.as_ref(), tls || front),
+    ];
+    Vec::from_iter([client].into_iter().chain(client_tls).chain(others))
+}
+
+/// Checks listeners and advertised addresses. The flags are those of [`enabled`].
 pub(super) fn check(raw: &Raw, tls: bool, front: bool) -> Result<(), ConfigError> {
-    let mut listeners = raw.listen.all().to_vec();
-    listeners.retain(|(key, _)| *key != "client_tls" || front);
     if raw.listen.client_tls_sidecars && !(tls && front) {
         return bad(
             "listen.client_tls_sidecars needs all five files of [tls]: set them, or remove it",
         );
     }
-    for (index, (key, address)) in listeners.iter().enumerate() {
-        if let Some((other, _)) = listeners[..index]
-            .iter()
-            .find(|(_, taken)| taken == address && address.port() != 0)
-        {
-            return bad(format!(
-                "listen.{key} and listen.{other} are both {address}: each needs its own port"
-            ));
+    let listeners = enabled(raw, tls, front);
+    for (index, listener) in listeners.iter().enumerate() {
+        listener.check_port(&listeners[..index])?;
+        if !raw.insecure {
+            listener.check_plaintext()?;
         }
-        if *key == "client_tls" {
-            // It always has TLS, and its address is not advertised.
-            continue;
-        }
-        let advertised = match *key {
-            "client" => &raw.advertise.client,
-            "worker" => &raw.advertise.worker,
-            "peer" => &raw.advertise.peer,
-            "admin" => &raw.advertise.admin,
-            _ => &raw.advertise.ops,
-        };
-        // The client port has no TLS. The ops port supports TLS, and without it reveals only counts, names and ids.
-        let guarded = match *key {
-            "client" => false,
-            "ops" => tls || front,
-            _ => tls,
-        };
-        if !guarded && !raw.insecure {
-            if !address.ip().is_loopback() {
-                return clear(&format!("listen.{key}"), &address.to_string(), key);
-            }
-            // The advertised address may be the TLS port's, while the plaintext port stays on loopback.
-            let other = *key == "client" && front;
-            if let Some(advertised) = advertised.as_ref().filter(|text| !is_loopback(text))
-                && !other
-            {
-                return clear(&format!("advertise.{key}"), advertised, key);
-            }
-        }
-        if address.ip().is_unspecified() && advertised.is_none() {
-            return bad(format!(
-                "listen.{key} is {address}, which others can't connect to: set advertise.{key} \
-                 to host:port"
-            ));
-        }
-        if let Some(text) = advertised
-            && !is_host_port(text)
-        {
-            return bad(format!(
-                "advertise.{key} is {text:?}, which is not host:port"
-            ));
-        }
+        listener.check_advertised()?;
     }
     Ok(())
+}
+
+impl Listener<'_> {
+    fn check_port(&self, earlier: &[Self]) -> Result<(), ConfigError> {
+        let Self { key, address, .. } = *self;
+        match earlier
+            .iter()
+            .find(|other| other.address == address && address.port() != 0)
+        {
+            Some(other) => bad(format!(
+                "listen.{key} and listen.{} are both {address}: each needs its own port",
+                other.key
+            )),
+            None => Ok(()),
+        }
+    }
+
+    fn check_plaintext(&self) -> Result<(), ConfigError> {
+        let way_out = match self.transport {
+            Transport::Tls => return Ok(()),
+            Transport::Unconfigured => "set [tls] (`pontoon cert` creates certificates), ",
+            Transport::Plaintext => "",
+        };
+        let (table, value) = match self.advertised {
+            _ if !self.address.ip().is_loopback() => ("listen", self.address.to_string()),
+            Advertised::Configured(text) if !is_loopback(text) => ("advertise", text.to_owned()),
+            _ => return Ok(()),
+        };
+        bad(format!(
+            "{table}.{} is {value}, which is not loopback, and traffic would be in plaintext: {way_out}use a loopback \
+             address, or allow plaintext with `insecure = true` or --insecure",
+            self.key
+        ))
+    }
+
+    fn check_advertised(&self) -> Result<(), ConfigError> {
+        let Self { key, address, .. } = *self;
+        match self.advertised {
+            Advertised::Own if address.ip().is_unspecified() => bad(format!(
+                "listen.{key} is {address}, which others can't connect to: set advertise.{key} to host:port"
+            )),
+            Advertised::Configured(text) | Advertised::MaybeTls(text) if !is_host_port(text) => {
+                bad(format!(
+                    "advertise.{key} is {text:?}, which is not host:port"
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 /// Reads a list of load balancers, `listen.<key>`.
@@ -92,17 +170,6 @@ pub(super) fn ops_proxies(listen: &Listen) -> Result<Proxies, ConfigError> {
         &listen.client_tls_proxy_from,
     ];
     proxies("ops_proxy_from", &texts.concat())
-}
-
-fn clear(key: &str, value: &str, port: &str) -> Result<(), ConfigError> {
-    let way_out = match port {
-        "client" => "",
-        _ => "set [tls] (`pontoon cert` creates certificates), ",
-    };
-    bad(format!(
-        "{key} is {value}, which is not loopback, and traffic would be in plaintext: {way_out}use a loopback address, \
-         or allow plaintext with `insecure = true` or --insecure"
-    ))
 }
 
 fn is_host_port(text: &str) -> bool {
