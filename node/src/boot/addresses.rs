@@ -1,18 +1,71 @@
-//! Chooses the peer address of an initial member if the catalog and the configuration disagree.
+//! Builds the table of the other nodes' peer addresses, and chooses that of an initial member if the catalog and the configuration disagree.
 //!
 //! The catalog's address takes precedence, because the node itself wrote it. But nodes that have moved can't record
 //! their new addresses without a quorum, and can't form one at the old addresses. So while there is no quorum, an
 //! unresponsive node's two addresses are tried alternately.
 
 use crate::config::Config;
+use pontoon_net::clock;
 use pontoon_proto::id::NodeId;
-use pontoon_proxy::peer::PeerAddress;
+use pontoon_proxy::peer::{PeerAddress, Peers};
+use pontoon_raft::catalog::Catalog;
+use pontoon_raft::cluster::Cluster;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long an address may be unresponsive before the other one is tried: three pings.
 const TRIED_FOR: Duration = Duration::from_secs(3);
+
+/// The other nodes' addresses. A removed node stays in the table while it may be a member of a group: its successor as
+/// leader needs its vote, and it must be notified of its removal.
+pub(super) fn places(
+    state: &Catalog,
+    config: &Config,
+    cluster: &Cluster,
+    peers: &Peers,
+    addresses: &mut Addresses,
+) -> BTreeMap<NodeId, PeerAddress> {
+    let mut places = configured(config);
+    let quorum = cluster.catalog().connected();
+    let now = clock::now();
+    for node in state.nodes() {
+        let number = node.at.node;
+        let heard = Reachability {
+            node: peers.rtt(number).is_some(),
+            quorum,
+        };
+        if places.contains_key(&number) && addresses.is_configured(number, &node.peer, heard, now) {
+            continue;
+        }
+        let place = PeerAddress {
+            name: node.name.clone(),
+            address: node.peer.clone(),
+        };
+        places.insert(number, place);
+    }
+    // Until its catalog has caught up, a newly admitted node may know no live nodes except those that contact it.
+    let life = cluster.identity().settled().map_or(0, |(_, life)| life);
+    let is_listed = state
+        .node(cluster.at().node)
+        .is_some_and(|own| own.life >= life);
+    let callers = if is_listed {
+        BTreeMap::new()
+    } else {
+        peers.callers()
+    };
+    cluster.set_contacts(callers.keys().copied().collect());
+    for (node, address) in callers {
+        places.entry(node).or_insert(address);
+    }
+    let wanted = cluster.wanted_peers();
+    places.retain(|node, _| wanted.contains(node));
+    // The leader adds a new node to the group, and need not be an initial member.
+    if let Some((leader, place)) = peers.catalog_leader() {
+        places.entry(leader).or_insert(place);
+    }
+    places
+}
 
 /// The peer addresses of the initial members, as configured.
 pub(super) fn configured(config: &Config) -> BTreeMap<NodeId, PeerAddress> {

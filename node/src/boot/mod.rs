@@ -25,6 +25,7 @@ mod node;
 mod parts;
 pub mod recovery;
 mod registration;
+mod removal;
 mod replicas;
 mod warnings;
 mod wiring;
