@@ -5,6 +5,7 @@ mod damage;
 mod failure;
 mod full;
 mod golden;
+mod growth;
 mod model;
 mod real;
 mod simulated;
