@@ -62,7 +62,18 @@ impl Http {
         headers: Headers<'_>,
         body: impl Into<Bytes>,
     ) -> BoxFuture<'static, Reply> {
-        let (mut stream, reply) = self.start(target, headers);
+        self.send_body("POST", target, headers, body)
+    }
+
+    /// Sends a request with a body.
+    pub fn send_body(
+        &self,
+        method: &str,
+        target: &str,
+        headers: Headers<'_>,
+        body: impl Into<Bytes>,
+    ) -> BoxFuture<'static, Reply> {
+        let (mut stream, reply) = self.request(method, target, headers, false);
         stream.send_data(body.into(), true).expect("an open stream");
         reply
     }

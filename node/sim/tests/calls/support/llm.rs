@@ -113,8 +113,10 @@ impl Server {
             self.released.cancelled().await;
         }
         let (status, mut value) = self.result(&parts, &body.unwrap_or_default());
+        let response = Response::builder()
+            .status(status)
+            .header("x-worker", &self.name);
         value["worker"] = self.name.into();
-        let response = Response::builder().status(status);
         Ok(response.body(value.to_string().into()).expect("a response"))
     }
 
