@@ -67,3 +67,7 @@ pub const RESERVATION_FORMAT: u16 = 10;
 pub const RECYCLE_FORMAT: u16 = 10;
 /// Named sessions are preempted last, and never for an open that has an unused slot.
 pub const SPARED_NAMES_FORMAT: u16 = 10;
+/// A directory knows the address of each worker's server.
+pub const SERVERS_FORMAT: u16 = 10;
+/// The rule `inference` of a key.
+pub const INFERENCE_FORMAT: u16 = 10;

@@ -115,6 +115,8 @@ fn k_ops_3_k_end_3_lines_of_the_guide_attach_each_kind_of_machine() {
             "the port 127.0.0.1:8000 is taken by a server of user 5002",
             "No service is installed",
             "\"twin\" matches 2 workers",
+            ", serving 127.0.0.1:8000)",
+            ", serving 127.0.0.1:8001)",
             "services: pontoon-sidecar-127.0.0.1-8010 pontoon-sidecar-127.0.0.1-8011 pontoon-sidecar-twin\n",
             "the upgrade has kept the variables",
         ],

@@ -1161,6 +1161,7 @@ pub struct CreateKeyRequest {
     #[prost(bool, tag = "8")]
     pub may_mint: bool,
     /// Limits this client key, and the tokens that it mints, to these methods and paths, such as `POST /v1/chat/*`. Needs format 8.
+    /// The rule `inference` allows the routes of a guest, on versions with the API openai. It needs format 10.
     #[prost(string, repeated, tag = "9")]
     pub allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }

@@ -141,6 +141,9 @@ pub struct Hello {
     /// The sidecar has --recycle, and sets `Draining.is_used`. Releases up to 0.5.0 only unset `stateless`.
     #[prost(bool, tag = "26")]
     pub recycles: bool,
+    /// The address of its server on that machine, as in --worker; empty from releases up to 0.5.0.
+    #[prost(string, tag = "27")]
+    pub server: ::prost::alloc::string::String,
 }
 /// A session that occupies one of the sidecar's slots.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -68,6 +68,9 @@ pub(super) struct Access {
     pub(super) awaited: OrdMap<RequestId, Clock>,
     #[serde(skip)]
     pub(super) restarts: Restarts,
+    /// The address of each worker's server.
+    #[serde(skip)]
+    pub(super) servers: OrdMap<WorkerId, String>,
 }
 
 impl Directory {
@@ -117,6 +120,11 @@ impl Directory {
     /// The machine of a worker's sidecar; `None` if it attached before format 8, and no node has recorded it yet.
     pub fn sidecar_host(&self, id: WorkerId) -> Option<&SidecarHost> {
         self.access.hosts.get(&id)
+    }
+
+    /// The address of a worker's server on its machine, if its sidecar has reported it.
+    pub fn server(&self, id: WorkerId) -> Option<&str> {
+        self.access.servers.get(&id).map(String::as_str)
     }
 
     /// For a spare worker, how long a stateless call waits for others first.
@@ -178,6 +186,14 @@ impl Step<'_> {
             self.record_arrival(id, arrival, &sidecar);
         }
         reply
+    }
+
+    pub(super) fn set_server(&mut self, id: WorkerId, address: String) -> Reply {
+        if self.state.worker(id).is_none() {
+            return Reply::Stale;
+        }
+        self.state.access.servers.insert(id, address);
+        Reply::Done
     }
 
     pub(super) fn admit_from(

@@ -36,6 +36,8 @@ pub struct AttachedWorker {
     pub grace_ms: u64,
     /// The sidecar's machine.
     pub host: SidecarHost,
+    /// The address of its server there.
+    pub server: Option<String>,
     /// The delay of a spare worker, in milliseconds.
     pub spare_after_ms: Option<u64>,
     /// The drain reasons that the sidecar has reported, each with whether it applies.
@@ -79,6 +81,9 @@ impl Directory {
             view.put_worker(worker);
             view.access.keys.insert(id, key);
             view.access.hosts.insert(id, local.host.clone());
+            view.access
+                .servers
+                .extend(local.server.clone().map(|address| (id, address)));
             view.access
                 .spares
                 .extend(local.spare_after_ms.map(|after| (id, after)));

@@ -40,6 +40,7 @@ pub(super) fn check(state: &Directory) -> Result<(), String> {
         .keys()
         .chain(state.access.hosts.keys())
         .chain(state.access.spares.keys())
+        .chain(state.access.servers.keys())
         .chain(state.access.terms.keys());
     ensure(
         owned.all(|id| state.sessions.contains_key(id))

@@ -269,6 +269,13 @@ pub enum Command {
     },
     /// An `OpenRanked` that preempts no named session, because another region or version has an unused slot. It should not wait.
     OpenKeepingNamed(Box<RankedOpen>),
+    /// Records the address of a worker's server on its machine, for display.
+    SetServer {
+        /// The worker.
+        worker: WorkerId,
+        /// The proposer limits its length.
+        address: String,
+    },
 }
 
 /// The terms of one worker.

@@ -77,6 +77,9 @@ const AWAITED: u16 = 5;
 /// The tag of [`super::recycle::Restarts`].
 const RESTARTS: u16 = 6;
 
+/// The tag of the addresses of the workers' servers.
+const SERVERS: u16 = 7;
+
 #[derive(Serialize, Deserialize)]
 struct Section(u16, #[serde(with = "serde_bytes")] Vec<u8>);
 
@@ -93,6 +96,7 @@ fn write_sections(access: &Access) -> io::Result<Vec<Section>> {
         (!access.terms.is_empty()).then(|| section(TERMS, &access.terms)),
         (!access.awaited.is_empty()).then(|| section(AWAITED, &access.awaited)),
         (!access.restarts.is_empty()).then(|| section(RESTARTS, &access.restarts)),
+        (!access.servers.is_empty()).then(|| section(SERVERS, &access.servers)),
     ];
     sections.into_iter().flatten().collect()
 }
@@ -111,6 +115,7 @@ fn read_sections(sections: Vec<Section>, access: &mut Access) -> io::Result<()> 
             TERMS => access.terms = codec::read_state(&bytes[..])?,
             AWAITED => access.awaited = codec::read_state(&bytes[..])?,
             RESTARTS => access.restarts = codec::read_state(&bytes[..])?,
+            SERVERS => access.servers = codec::read_state(&bytes[..])?,
             _ => {
                 return Err(io::Error::other(format!(
                     "the directory has the unknown section {tag}"

@@ -176,6 +176,7 @@ impl Step<'_> {
                 terms,
             } => self.admit_with_terms(*admit, worker, terms),
             Command::Interrupt { id } => self.interrupt(id),
+            Command::SetServer { worker, address } => self.set_server(worker, address),
             Command::SetWorkerKey { worker, key, valid } => self.set_worker_key(worker, key, valid),
             Command::EvictWorker { worker } => self.evict(worker),
             Command::ResizeWorker { worker, slots } => self.resize(worker, slots),
@@ -368,6 +369,7 @@ impl Directory {
         self.access.contacts.remove(&id);
         self.access.hosts.remove(&id);
         self.access.spares.remove(&id);
+        self.access.servers.remove(&id);
         self.access.terms.remove(&id);
         self.indexes.worker_changed(before.as_deref(), None);
     }

@@ -122,13 +122,20 @@ impl Directory {
         self.lost.contains_key(&id) || self.indexes.is_lost(id)
     }
 
-    /// A worker's id, name and host, for a list of candidates.
+    /// A worker's id, name, host and server, for a list of candidates.
     pub fn describe_worker(&self, id: WorkerId) -> String {
         let name = self.worker(id).map_or("", |worker| &worker.name);
-        match self.sidecar_host(id) {
-            Some(host) => format!("{id} ({name} on {}, {})", host.name, host.address),
-            None => format!("{id} ({name})"),
-        }
+        let host = self
+            .sidecar_host(id)
+            .map(|host| format!(" on {}, {}", host.name, host.address));
+        let server = self
+            .server(id)
+            .map(|address| format!(", serving {address}"));
+        format!(
+            "{id} ({name}{}{})",
+            host.unwrap_or_default(),
+            server.unwrap_or_default()
+        )
     }
 
     /// All workers that are not lost, in id order.

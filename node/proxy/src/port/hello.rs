@@ -37,6 +37,8 @@ pub(super) struct AcceptedHello {
     pub(super) region: RegionId,
     pub(super) name: String,
     pub(super) host: SidecarHost,
+    /// The address of the worker's server on that host.
+    pub(super) server: Option<String>,
     /// The smaller of the version's slots and `slots_max`.
     pub(super) slots: u32,
     /// The sidecar's own limit.
@@ -235,6 +237,7 @@ pub(super) async fn accept_hello(
             address: String::new(),
             build: shown(&hello.build),
         },
+        server: (!hello.server.is_empty()).then(|| shown(&hello.server)),
         slots: grant.slots.clamp(1, slots_max),
         slots_max,
         spare_after_ms: hello.spare_after_ms,

@@ -208,6 +208,7 @@ async fn attach<'a>(
             .unwrap_or_default()
             .into(),
         succession: succession.into(),
+        server: settings.worker.to_string(),
         host: rustix::system::uname()
             .nodename()
             .to_string_lossy()

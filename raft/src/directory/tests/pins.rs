@@ -211,6 +211,10 @@ fn commands() -> Vec<Command> {
             ranking: ranking(&[], &[2]),
             trial: None,
         })),
+        Command::SetServer {
+            worker: super::script::worker(1),
+            address: "127.0.0.1:8000".to_owned(),
+        },
     ]
 }
 

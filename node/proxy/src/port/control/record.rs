@@ -7,7 +7,9 @@ use crate::timeouts;
 use futures::future::BoxFuture;
 use pontoon_net::clock;
 use pontoon_proto::connect::GRACE_DEFAULT;
-use pontoon_proto::format::{ISOLATION_FORMAT, RESERVATION_FORMAT, SCHEDULER_FORMAT};
+use pontoon_proto::format::{
+    ISOLATION_FORMAT, RESERVATION_FORMAT, SCHEDULER_FORMAT, SERVERS_FORMAT,
+};
 use pontoon_proto::worker::Succession;
 use pontoon_proto::worker::refused::Reason;
 use pontoon_raft::directory::Directory;
@@ -80,6 +82,7 @@ impl<'a> Control<'a> {
             instance: hello.stream.instance,
             grace_ms: self.grace().unwrap_or(GRACE_DEFAULT).as_millis() as u64,
             host: hello.host.clone(),
+            server: hello.server.clone(),
             spare_after_ms: self.spare_after_ms(),
             drains: self.drains.clone(),
         };
@@ -215,6 +218,24 @@ impl<'a> Control<'a> {
                 self.hello.region,
                 Command::ResizeWorker { worker, slots },
             );
+        }
+    }
+
+    /// Proposes the address of the worker's server if the replica has another. Only the first of the worker's nodes does.
+    pub(super) fn sync_server(&self) {
+        let worker = self.hello.worker;
+        if let Some(address) = &self.hello.server
+            && let Some(replica) = self.replica()
+            && replica.server(worker) != Some(address)
+            && self.port.directories.format() >= SERVERS_FORMAT
+            && let Some(known) = replica.worker(worker)
+            && replica.attached(known).next() == self.attached
+        {
+            let command = Command::SetServer {
+                worker,
+                address: address.clone(),
+            };
+            propose::once(&self.port.directories, self.hello.region, command);
         }
     }
 
