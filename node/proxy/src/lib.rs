@@ -24,6 +24,7 @@ pub mod call;
 pub mod health;
 pub mod io;
 pub mod listen;
+mod llm;
 pub mod peer;
 pub mod port;
 pub mod proxies;

@@ -1,19 +1,22 @@
 //! Authorizes a call: determines its caller, its function and its terms (versions and timeouts), in the contract's order
 //! (C-KEY-1).
 
-use super::authenticate::{authenticate, by_key_or_session_token};
+use super::authenticate::credential::{authenticate, by_key_or_session_token};
+use super::body::buffer::Limits;
+use super::body::buffer_budget::User;
 use super::cached_auth::{CachedAuth, Target};
-use super::local::openai;
+use super::models::list as openai;
 use super::rewrite::request_head::CredentialSource;
-use super::route::admit::{self, Terms};
-use super::route::buffer::Limits;
-use super::route::buffer_budget::User;
-use super::route::function::{self, Route};
-use super::route::function_name;
-use super::route::{allow, browser, host, management};
+use super::select::admit;
+use super::select::admit::Terms;
+use super::select::function;
+use super::select::function::Route;
+use super::select::function_name;
+use super::select::{allow, browser, host};
 use super::{Call, is_unambiguous_subject};
 use crate::auth::identity::Caller;
 use crate::auth::oidc::Rejected;
+use crate::llm::management;
 use crate::session::SessionService;
 use bytes::Bytes;
 use http::Response;

@@ -1,7 +1,7 @@
 //! A connection's cached authorization. A call with the same key and target is not validated again while the catalog is unchanged.
 
-use super::route::admit::Terms;
-use super::route::function::Route;
+use super::select::admit::Terms;
+use super::select::function::Route;
 use crate::auth::identity::{self, Caller, KeyValidation};
 use pontoon_proto::head::Head;
 use pontoon_proto::id::{FunctionId, VersionId};
@@ -105,7 +105,7 @@ impl CachedAuth {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::call::route::admit;
+    use crate::call::select::admit;
     use http::{HeaderMap, HeaderValue};
     use pontoon_proto::id::{KeyId, TenantId};
     use pontoon_proto::key::{self, KeyClass};

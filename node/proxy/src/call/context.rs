@@ -1,13 +1,13 @@
 //! `Context`, the dependencies that all calls of a node share, such as the catalog, credential validators and sessions. The
 //! catalog, the sessions and the balancer are traits, which tests implement without a cluster.
 
+use super::body::buffer_budget::BufferBudget;
 use super::connection::{Connection, Origin};
 use super::in_flight::InFlight;
 use super::limits::Limits;
+use super::models::holder::Objects;
 use super::rewrite::forwarded;
 use super::rewrite::headers::CookiePolicy;
-use super::route::buffer_budget::BufferBudget;
-use super::route::holder::Objects;
 use crate::auth::nvcf::Authority;
 use crate::auth::oidc::Tokens;
 use crate::auth::session_token::LinkBase;

@@ -1,5 +1,6 @@
 //! Forwards a call to its worker, in as many attempts as [`retry`] allows.
 
+use super::acquire::locate::{Backend, CallError, Located};
 use super::connection::Joining;
 use super::exchange::{End, Exchange};
 use super::prepare::Prepared;
@@ -8,14 +9,13 @@ use super::rewrite::grpc_web::GrpcWeb;
 use super::rewrite::introduction::IdentityValues;
 use super::rewrite::request_head::{self, CallInfo, CredentialSource};
 use super::rewrite::worker_host::WorkerHost;
-use super::route::locate::{Backend, CallError, Located};
-use super::route::management;
+use crate::llm::management;
 use crate::telemetry::access_log::Ending;
 use pontoon_proto::id::RequestId;
 
 use super::Call;
+use super::acquire::wanted::Ends;
 use super::rewrite::{caching, cors, envelope, headers};
-use super::route::wanted::Ends;
 use crate::admission::CallRequest;
 use crate::health::{Watched, is_grpc_probe};
 use crate::relay::AttemptId;

@@ -8,8 +8,10 @@
 //! [`fault`] renders errors. [`connection`] is the state that a client connection keeps between its calls. Everything before
 //! [`exchange`] knows `http` types only.
 
+mod acquire;
 mod authenticate;
 mod authorize;
+mod body;
 mod cached_auth;
 mod connection;
 mod context;
@@ -20,27 +22,30 @@ mod forward;
 mod in_flight;
 mod limits;
 mod local;
+mod models;
 mod prepare;
 mod retry;
 pub(crate) mod rewrite;
-mod route;
+mod select;
 #[cfg(test)]
 mod tests;
 
+pub use body::buffer_budget::BufferBudget;
 pub use connection::{Connection, Origin};
 pub use context::{CatalogReplica, Context};
 pub use in_flight::InFlight;
 pub use limits::Limits;
 pub use local::install::Installer;
+pub use models::holder::Objects;
 pub use rewrite::headers::{CookiePolicy, SUBJECT_RULE, is_unambiguous_subject};
-pub use route::buffer_budget::BufferBudget;
-pub use route::holder::Objects;
 
 use crate::admission::Eligible;
 use crate::session::SessionHandle as _;
 use crate::session::SessionService;
 use crate::telemetry::access_log::{AccessLog, Ending};
+use acquire::locate::{Backend, CallError};
 use authorize::LocalStep;
+use body::content::Content;
 use bytes::Bytes;
 use exchange::body::Source;
 use exchange::responder::Responder;
@@ -58,9 +63,7 @@ use pontoon_proto::id::{RequestId, WorkerId};
 use prepare::Next;
 use rewrite::request_head::CredentialSource;
 use rewrite::{cors, headers};
-use route::content::Content;
-use route::host;
-use route::locate::{Backend, CallError};
+use select::host;
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
 use std::sync::Arc;

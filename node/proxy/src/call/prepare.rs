@@ -2,23 +2,26 @@
 //! contract's order (C-KEY-1).
 
 use super::Call;
+use super::acquire::keepalive::Keepalive;
+use super::acquire::locate::{Backend, CallError, Located, Lookup};
+use super::acquire::wanted;
+use super::acquire::wanted::Ends;
 use super::authorize::{Authorized, LocalStep};
 use super::exchange::upgrade::Upgrade;
 use super::fault::ErrorBody;
 use super::local::probe;
+use super::models::narrow::Narrowed;
+use super::models::resolve as listed;
 use super::rewrite::request_head;
 use super::rewrite::request_head::CredentialSource;
-use super::route::admit::{self, Terms};
-use super::route::keepalive::Keepalive;
-use super::route::listed;
-use super::route::locate::{Backend, CallError, Located, Lookup};
-use super::route::narrow::Narrowed;
-use super::route::wanted::{self, Ends};
-use super::route::{browser, function, interface, openai_path};
+use super::select::admit;
+use super::select::admit::Terms;
+use super::select::{browser, function, interface};
 use crate::admission::Patience;
 use crate::admission::{CallRequest, Eligible};
 use crate::auth::identity::Caller;
 use crate::auth::identity::Reach;
+use crate::llm::route as openai_path;
 use crate::session::pin::Key;
 use crate::session::{SessionHandle, SessionService};
 use crate::tunnel::CallKind;

@@ -6,11 +6,11 @@
 use super::counters::Counters;
 use super::log_limiter::LogLimiter;
 use super::traffic::{Finished, Status};
-use super::usage::tokens::Report;
 use super::usage::{Group, Totals};
 use crate::auth::identity::Caller;
 use crate::health::WorkerHealth;
 use crate::health::{CallFailure, Model};
+use crate::llm::tokens::Report;
 use h2::Reason;
 use http::{HeaderMap, StatusCode, request};
 use pontoon_net::clock;

@@ -15,7 +15,7 @@ use crate::call::rewrite::headers::{self, SESSION};
 use crate::call::rewrite::request_head;
 use crate::health::OutputFilter;
 use crate::io::window::{Held, Share};
-use crate::telemetry::usage::tokens::TokenReader;
+use crate::llm::tokens::TokenReader;
 use pontoon_net::host::Local;
 
 use bytes::{Bytes, BytesMut};

@@ -4,10 +4,10 @@ use crate::auth::identity::Caller;
 use crate::auth::session_token::{
     LIFETIME_DEFAULT, LIFETIME_MAX, SUBJECT_MAX, SessionToken, TokenSession,
 };
+use crate::call::acquire::wanted;
+use crate::call::body::buffer::Limits;
 use crate::call::exchange::Exchange;
-use crate::call::route::buffer::Limits;
-use crate::call::route::function_name;
-use crate::call::route::wanted;
+use crate::call::select::function_name;
 use crate::call::{Call, SUBJECT_RULE, is_unambiguous_subject, local};
 use crate::session::SessionService;
 use bytes::Bytes;

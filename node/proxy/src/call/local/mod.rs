@@ -5,9 +5,9 @@
 //! would remove all nodes at the same time.
 
 pub(super) mod install;
-pub(super) mod link;
+
 pub(super) mod mint;
-pub(super) mod openai;
+
 pub(super) mod probe;
 
 use bytes::Bytes;

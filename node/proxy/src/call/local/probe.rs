@@ -3,7 +3,7 @@
 use super::{LocalResponse, check, finish, health, lacks_host, names_a_function, text};
 use crate::call::Call;
 use crate::call::authorize::Authorized;
-use crate::call::route::admit;
+use crate::call::select::admit;
 use crate::session::SessionService;
 use crate::tunnel::CallKind;
 use http::{Method, StatusCode, request};

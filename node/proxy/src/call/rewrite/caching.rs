@@ -3,9 +3,9 @@
 //! A shared cache does not reuse the response to a request with `authorization`, unless the response allows it (RFC 9111 3.5). It
 //! knows none of Pontoon's other credentials.
 
-use super::headers::split_unquoted;
 use http::header::CACHE_CONTROL;
 use http::{HeaderMap, HeaderName, HeaderValue};
+use pontoon_net::text::split_unquoted;
 
 /// The directives that allow a shared cache to reuse an authenticated response.
 const SHARED: [&str; 3] = ["public", "s-maxage", "must-revalidate"];

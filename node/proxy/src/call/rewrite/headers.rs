@@ -114,18 +114,6 @@ pub(crate) fn items<'a>(
         .map(<[u8]>::trim_ascii)
 }
 
-/// Splits a header's value at each `separator` outside of a quoted string, and trims the parts.
-pub(crate) fn split_unquoted(value: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
-    let mut is_quoted = false;
-    let mut is_escaped = false;
-    let parts = value.split(move |&byte| {
-        is_quoted ^= byte == b'"' && !is_escaped;
-        is_escaped = is_quoted && byte == b'\\' && !is_escaped;
-        byte == separator && !is_quoted
-    });
-    parts.map(<[u8]>::trim_ascii)
-}
-
 /// Returns a predicate for hop-by-hop headers (RFC 9110 7.6.1), including those that `connection` lists.
 pub(crate) fn hop_by_hop(headers: &HeaderMap) -> impl Fn(&HeaderName) -> bool + use<> {
     let named: Vec<HeaderName> = items(headers, &CONNECTION)

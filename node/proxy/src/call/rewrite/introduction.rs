@@ -2,7 +2,7 @@
 
 use super::headers::value;
 use crate::auth::identity::Caller;
-use crate::call::route::admit::Terms;
+use crate::call::select::admit::Terms;
 use http::{HeaderName, HeaderValue};
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 

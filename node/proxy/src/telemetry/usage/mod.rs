@@ -4,7 +4,6 @@
 //! data directory, and holds the message `UsageRows`.
 
 mod table;
-pub(crate) mod tokens;
 
 pub use table::Table;
 pub(crate) use table::{Group, Totals};

@@ -1,16 +1,19 @@
 //! Narrows a call to the versions and workers of its function that have its model (C-MOD) or its stored object (C-OBJ).
 
-use super::admit::Terms;
-use super::buffer::Limits;
-use super::content::{BODY_MAX, is_compressed};
 use super::holder::Holder;
-use super::openai_path::{self, Object};
-use super::{function, function_name, listed, management, model};
+use super::list as openai;
+use super::resolve as listed;
 use crate::admission::Eligible;
 use crate::auth::identity::Caller;
 use crate::call::Call;
 use crate::call::authorize::LocalStep;
-use crate::call::local::openai;
+use crate::call::body::buffer::Limits;
+use crate::call::body::content::{BODY_MAX, is_compressed};
+use crate::call::select::admit::Terms;
+use crate::call::select::{function, function_name};
+use crate::llm::route as openai_path;
+use crate::llm::route::Object;
+use crate::llm::{fields as model, management};
 use crate::session::SessionService;
 use http::Method;
 use http::header::CONTENT_LENGTH;

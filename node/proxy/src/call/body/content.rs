@@ -1,17 +1,22 @@
 //! Reads the `model` (C-API, C-MOD) and the stored object (C-OBJ) of a request to OpenAI's API, and finds its function by them.
 //! It also reads the body of a chat request, whose conversation prefers a worker (C-ANY-9).
 
-use super::admit::{self, Terms};
 use super::buffer::Limits;
 use super::buffer_budget::User;
-use super::holder::Holder;
-use super::model::{self, Fields};
-use super::openai_path::{self, Object};
-use super::{function, listed, management};
 use crate::auth::identity::Caller;
 use crate::auth::recent::Hash;
 use crate::call::Call;
 use crate::call::exchange::Exchange;
+use crate::call::models::holder::Holder;
+use crate::call::models::resolve as listed;
+use crate::call::select::admit;
+use crate::call::select::admit::Terms;
+use crate::call::select::function;
+use crate::llm::fields as model;
+use crate::llm::fields::Fields;
+use crate::llm::management;
+use crate::llm::route as openai_path;
+use crate::llm::route::Object;
 use crate::session::SessionService;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use http::{Method, request};
@@ -25,7 +30,7 @@ use ring::digest::{SHA256, digest};
 use std::sync::Arc;
 
 /// The maximum size of a body that is routed by its content.
-pub(super) const BODY_MAX: usize = 32 << 20;
+pub(crate) const BODY_MAX: usize = 32 << 20;
 
 /// Larger bodies are parsed on another thread, because that would delay other calls for more than a millisecond.
 const PARSED_INLINE_MAX: usize = 256 << 10;
@@ -37,7 +42,7 @@ const COMPRESSED: &str = "the body is compressed, so its model can't be read; se
 pub(crate) struct Content {
     pub(crate) fields: Fields,
     /// Set if the function was chosen by the request's stored object.
-    pub(super) holder: Option<Holder>,
+    pub(crate) holder: Option<Holder>,
 }
 
 fn model_key(caller: &Caller, model: &str) -> Hash {
@@ -48,7 +53,7 @@ fn model_key(caller: &Caller, model: &str) -> Hash {
         .unwrap_or_default()
 }
 
-pub(super) fn is_compressed(request: &request::Parts) -> bool {
+pub(crate) fn is_compressed(request: &request::Parts) -> bool {
     let mut codings = request.headers.get_all(CONTENT_ENCODING).iter();
     codings.any(|coding| !coding.as_bytes().eq_ignore_ascii_case(b"identity"))
 }
@@ -98,12 +103,12 @@ impl<J: SessionService> Call<'_, J> {
     }
 
     /// The stored object that the request continues.
-    pub(super) fn object(&self) -> Option<Object<'_>> {
+    pub(crate) fn object(&self) -> Option<Object<'_>> {
         let in_path = Object::in_path(self.parts.uri.path()).map(|(object, _)| object);
         in_path.or_else(|| Object::in_body(self.parts, &self.content.as_ref()?.fields))
     }
 
-    pub(super) fn explain(&mut self, fault: Fault, detail: Option<String>) -> Fault {
+    pub(crate) fn explain(&mut self, fault: Fault, detail: Option<String>) -> Fault {
         self.format.detail = detail.map(Box::new);
         fault
     }
@@ -191,7 +196,7 @@ impl<J: SessionService> Call<'_, J> {
     }
 
     /// The model that the request names, in any field of its API.
-    pub(super) fn named_model(&self) -> Option<Arc<str>> {
+    pub(crate) fn named_model(&self) -> Option<Arc<str>> {
         let fields = &self.content.as_ref()?.fields;
         let other = fields.name.as_deref().or(fields.source.as_deref());
         fields.model.clone().or_else(|| {

@@ -1,12 +1,12 @@
 //! Authenticates a browser's request by a browser link (a URL with a session token) or its cookie (C-LNK). [`sign_in`] builds
 //! the responses.
 
+use super::credential::by_session_token;
 use crate::auth::identity::Caller;
 use crate::auth::oidc::Rejected;
 use crate::auth::sign_in;
 use crate::call::Call;
-use crate::call::authenticate::by_session_token;
-use crate::call::route::{browser, host};
+use crate::call::select::{browser, host};
 use crate::session::SessionService;
 use bytes::Bytes;
 use http::{Response, StatusCode};

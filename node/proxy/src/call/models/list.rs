@@ -1,9 +1,10 @@
 //! Responds to `GET /v1/models` from the catalog (C-API-4, C-MOD-2).
 
+use super::resolve as listed;
+use super::resolve::Entry;
 use crate::auth::identity::Caller;
 use crate::call::local;
-use crate::call::route::function_name;
-use crate::call::route::listed::{self, Entry};
+use crate::call::select::function_name;
 use bytes::Bytes;
 use http::{Response, StatusCode, request};
 use pontoon_proto::fault::Fault;

@@ -3,17 +3,18 @@
 //!
 //! Nothing is replicated. Each node caches its results, and verifies that a cached worker still takes calls.
 
-use super::admit::Terms;
-use super::buffer_budget::User;
-use super::openai_path::Object;
 use crate::admission::{CallRequest, Eligible};
 use crate::auth::identity::Caller;
 use crate::auth::recent::{Hash, Recent};
 use crate::call::Call;
+use crate::call::body::buffer_budget::User;
 use crate::call::exchange::pending_response;
 use crate::call::rewrite::introduction::IdentityValues;
-use crate::call::rewrite::request_head::{self, CallInfo};
+use crate::call::rewrite::request_head;
+use crate::call::rewrite::request_head::CallInfo;
 use crate::call::rewrite::worker_host::WorkerHost;
+use crate::call::select::admit::Terms;
+use crate::llm::route::Object;
 use crate::session::SessionService;
 use crate::tunnel::CallKind;
 use futures::FutureExt as _;
@@ -33,10 +34,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{timeout, timeout_at};
 
 /// The maximum number of workers that are queried for one object. They are the nearest of each version.
-pub(super) const ASKED_MAX: usize = 64;
+pub(crate) const ASKED_MAX: usize = 64;
 
 /// The number of workers that are queried concurrently.
-pub(super) const FAN_OUT: usize = 8;
+pub(crate) const FAN_OUT: usize = 8;
 
 /// The maximum number of concurrent lookups of one user at a node, so that invented ids don't delay other users.
 const PER_USER: usize = 4;
@@ -53,7 +54,7 @@ const CACHED_MAX: usize = 20_000;
 pub struct Objects {
     found: Mutex<Recent<Holder>>,
     /// The function that has served a tenant's model, although its list is unknown (C-MOD-5).
-    pub(super) answered: Mutex<Recent<FunctionId>>,
+    pub(crate) answered: Mutex<Recent<FunctionId>>,
     /// The users with a lookup in flight, and possibly earlier ones.
     users: Mutex<BTreeMap<User, Weak<Semaphore>>>,
 }
@@ -70,7 +71,7 @@ impl Default for Objects {
 
 impl Objects {
     /// Waits until the caller may begin another lookup.
-    pub(super) async fn permit(
+    pub(crate) async fn permit(
         &self,
         caller: &Caller,
         candidates: &[Candidate<'_>],
@@ -111,13 +112,13 @@ pub(crate) struct Holder {
 #[derive(Clone, Copy)]
 pub(crate) struct Candidate<'a> {
     terms: &'a Terms,
-    pub(super) version: &'a Arc<Version>,
-    pub(super) worker: WorkerId,
+    pub(crate) version: &'a Arc<Version>,
+    pub(crate) worker: WorkerId,
 }
 
 impl Holder {
     /// The first of these workers, and the others of its version.
-    pub(super) fn of(candidates: &[Candidate<'_>]) -> Option<Self> {
+    pub(crate) fn of(candidates: &[Candidate<'_>]) -> Option<Self> {
         let first = candidates.first()?;
         let same = candidates
             .iter()
@@ -211,7 +212,7 @@ impl<J: SessionService> Call<'_, J> {
     }
 
     /// A worker's response to a `GET`, with its body if `body_max` is not 0. Any successful status claims an object.
-    pub(super) async fn ask(
+    pub(crate) async fn ask(
         &self,
         caller: &Caller,
         candidate: Candidate<'_>,

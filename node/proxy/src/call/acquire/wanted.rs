@@ -1,10 +1,10 @@
 //! Decides which session a call asks for (C-RID-5): the token's session, `nvcf-reqid`, the session header, the name, the cookie
 //! or the pin. [`super::locate`] then finds it. Also decides whether the call ends that session. Pure.
 
-use super::admit::Terms;
 use crate::auth::identity::Caller;
 use crate::auth::session_token::TokenSession;
 use crate::call::rewrite::envelope;
+use crate::call::select::admit::Terms;
 use http::{Method, request};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{self, Head, SESSION_NAME_MAX, Wanted};

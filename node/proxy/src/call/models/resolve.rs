@@ -1,8 +1,8 @@
 //! Resolves the `model` of an OpenAI request to a function, by function names, aliases and the model lists that workers report.
 //! Also builds the entries of `GET /v1/models` (C-MOD). Pure.
 
-use super::function_name;
 use crate::auth::identity::Caller;
+use crate::call::select::function_name;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{FunctionId, TenantId};
 use pontoon_raft::catalog::command::{Api, Function, Version, VersionState};

@@ -1,6 +1,6 @@
 //! Identifies the conversation of a chat request, by the texts before the model's first output (C-ANY-9). Pure.
 //!
-//! It reads the fields of OpenAI's Chat and Responses APIs, Anthropic's Messages and Ollama's chat, during [`super::model`]'s pass
+//! It reads the fields of OpenAI's Chat and Responses APIs, Anthropic's Messages and Ollama's chat, during [`super::fields`]'s pass
 //! over the body. Texts are hashed as they are encoded, so none is copied. Other fields are left out, because clients move marks
 //! such as `cache_control` between turns.
 
@@ -27,7 +27,7 @@ pub(crate) struct Prompt {
 
 /// A field of a request, a message or a part of a message. Those of an unexpected type are `Other`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Field {
+pub(crate) enum Field {
     System(Shape),
     Messages(Shape),
     CacheKey,
@@ -39,14 +39,14 @@ pub(super) enum Field {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Shape {
+pub(crate) enum Shape {
     String,
     Array,
 }
 
 impl Field {
     /// `name` is a key that the parser has just read from `body`.
-    pub(super) fn of(body: &[u8], name: &str) -> Self {
+    pub(crate) fn of(body: &[u8], name: &str) -> Self {
         let string = |field| {
             move |shape| {
                 if shape == Shape::String {
@@ -94,7 +94,7 @@ impl Prompt {
     }
 
     /// Reads the value of one of the request's fields.
-    pub(super) fn read<'de, A: MapAccess<'de>>(
+    pub(crate) fn read<'de, A: MapAccess<'de>>(
         &mut self,
         body: &'de [u8],
         field: Field,
@@ -117,7 +117,7 @@ impl Prompt {
 }
 
 /// Maps a string without copying it.
-pub(super) struct Text<F>(pub(super) F);
+pub(crate) struct Text<F>(pub(crate) F);
 
 impl<'de, T, F: FnOnce(&str) -> T> DeserializeSeed<'de> for Text<F> {
     type Value = T;
@@ -271,7 +271,7 @@ impl<'de> Visitor<'de> for Parts<'de> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::model::in_body;
+    use super::super::fields::in_body;
     use super::*;
 
     fn read(body: &str) -> (Option<u32>, bool) {

@@ -3,8 +3,8 @@
 //! Workers parse the body again, and their parsers disagree on malformed input. So an ambiguous body counts as not having the
 //! field.
 
-use crate::call::rewrite::headers::split_unquoted;
 use memchr::memmem;
+use pontoon_net::text::split_unquoted;
 
 /// The maximum number of headers of one part.
 const PART_HEADERS_MAX: usize = 16;

@@ -1,11 +1,11 @@
 //! Reads the current model lists of a function's workers: to merge Ollama's lists (C-MOD-7), and to find a model that the catalog
 //! doesn't have yet (C-MOD-6). It has the limits of the lookups in [`super::holder`].
 
-use super::admit::Terms;
-use super::function::MODELS;
 use super::holder::{ASKED_MAX, Candidate, FAN_OUT, Holder};
 use crate::auth::identity::Caller;
+use crate::call::select::admit::Terms;
 use crate::call::{Call, local};
+use crate::llm::MODELS;
 use crate::session::SessionService;
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -84,7 +84,7 @@ impl<J: SessionService> Call<'_, J> {
     }
 
     /// The workers with `--models auto` that list a model now.
-    pub(super) async fn find_listing(
+    pub(crate) async fn find_listing(
         &self,
         caller: &Caller,
         all: &[Terms],
@@ -111,7 +111,7 @@ impl<J: SessionService> Call<'_, J> {
     }
 
     /// The response to `/api/tags` or `/api/ps` for all workers. `None` if there is only one, or none has such a list.
-    pub(super) async fn merge_lists(
+    pub(crate) async fn merge_lists(
         &self,
         caller: &Caller,
         terms: &Terms,

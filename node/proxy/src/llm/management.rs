@@ -3,7 +3,7 @@
 //!
 //! The routes are those of Ollama 0.33, vLLM 0.36, SGLang 0.5 and 1.0, and llama.cpp's server at commit `f5e6915c2`.
 
-use super::function::KINDS;
+use super::KINDS;
 use http::{Method, Uri};
 
 /// Routes for any method: SGLang accepts `GET` for many changes. A final `*` matches any text.

@@ -4,11 +4,12 @@
 //! The local catalog replica is enough to accept a credential. An unknown credential is looked up with a linearizable read,
 //! which all concurrent callers share (H-7).
 
-use super::context::Context;
-use crate::auth::identity::{self, Caller, KeyValidation};
+use crate::auth::identity;
+use crate::auth::identity::{Caller, KeyValidation};
 use crate::auth::nvcf::Authority;
 use crate::auth::oidc::{Claims, Rejected, Signer};
 use crate::auth::session_token::Unverified;
+use crate::call::context::Context;
 use crate::session::SessionService;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
@@ -25,7 +26,7 @@ use std::sync::Arc;
 ///
 /// `InvalidCredential` or `NotAuthorized` if the credential is definitely rejected; otherwise the reason why it can't be
 /// checked.
-pub(super) async fn authenticate<J: SessionService>(
+pub(crate) async fn authenticate<J: SessionService>(
     cx: &Context<J>,
     head: &Head<'_>,
 ) -> Result<Caller, Rejected> {
@@ -62,7 +63,7 @@ pub(super) async fn authenticate<J: SessionService>(
 }
 
 /// Authenticates a credential that has one of Pontoon's prefixes.
-pub(super) async fn by_key_or_session_token<J: SessionService>(
+pub(crate) async fn by_key_or_session_token<J: SessionService>(
     cx: &Context<J>,
     credential: &str,
 ) -> Result<Caller, Rejected> {
@@ -73,7 +74,7 @@ pub(super) async fn by_key_or_session_token<J: SessionService>(
     }
 }
 
-pub(super) async fn by_session_token<J: SessionService>(
+pub(crate) async fn by_session_token<J: SessionService>(
     cx: &Context<J>,
     token: &str,
 ) -> Result<Caller, Rejected> {

@@ -1,8 +1,10 @@
 //! Determines the function that a call is for, by its `function-id` header, host or model (C-FUN). Also recognizes the paths
 //! that the node serves itself: the model list and token minting. Pure.
 
-use super::{admit, host, listed};
+use super::{admit, host};
 use crate::auth::identity::Caller;
+use crate::call::models::resolve as listed;
+use crate::llm::MODELS;
 use http::header::CONTENT_TYPE;
 use http::{Method, request};
 use pontoon_proto::fault::Fault;
@@ -10,14 +12,7 @@ use pontoon_proto::head::{Dialect, Head};
 use pontoon_proto::id::FunctionId;
 use pontoon_raft::catalog::Catalog;
 
-/// The prefix of the paths of OpenAI's API.
-pub(crate) const API: &str = "/v1/";
-
-/// The path of its list of models.
-pub(crate) const MODELS: &str = "/v1/models";
-
-/// The collections below `/v1/` whose objects a worker stores.
-pub(super) const KINDS: [&str; 4] = ["responses", "videos", "files", "batches"];
+pub(crate) use crate::llm::API;
 
 /// The path at which session tokens are minted.
 const TOKENS: &str = "/.pontoon/tokens";

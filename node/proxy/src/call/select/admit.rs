@@ -2,7 +2,8 @@
 //!
 //! Pure: the result depends only on the catalog, the caller and the request headers.
 
-use super::interface::{self, Interfaces};
+use super::interface;
+use super::interface::Interfaces;
 use crate::auth::identity::Caller;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Head;

@@ -1,10 +1,10 @@
 //! Resolves `x-pontoon-worker`, with which the owner of a function sends a stateless call to one of its workers (C-ANY-12).
 
 use super::admit::Terms;
-use super::locate::Located;
 use crate::admission::{CallRequest, Eligible};
 use crate::auth::identity::Caller;
 use crate::call::Call;
+use crate::call::acquire::locate::Located;
 use crate::session::SessionService;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::WORKER;

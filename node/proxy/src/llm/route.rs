@@ -1,9 +1,9 @@
 //! Classifies requests to LLM servers by their method and path: which stored object of OpenAI's API (such as a response or a
 //! file) they name, whether they need a model, and whether they may bypass the slots. Pure.
 
-use super::function::{KINDS, MODELS};
+use super::fields::Fields;
 use super::management;
-use super::model::Fields;
+use super::{KINDS, MODELS};
 use http::header::CONTENT_LENGTH;
 use http::{Method, request};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};

@@ -12,12 +12,12 @@
 //! none                      a new session; concurrent calls with one key share the open
 //! ```
 
-use super::admit;
 use crate::admission::CallRequest;
 use crate::auth::identity::Caller;
 use crate::balance::Assignment;
 use crate::call::connection::{Connection, Failed, Joining, Pinned, SessionHold};
 use crate::call::context::Context;
+use crate::call::select::admit;
 use crate::session::pin::Key;
 use crate::session::{Relation, SessionHandle, SessionService, SpeculativeStream};
 use crate::tunnel::WorkerStream;
@@ -190,7 +190,7 @@ impl<J: SessionService> Lookup<'_, J> {
     }
 
     /// The error for a call that names only sessions that were not found, once no node admits a resume of them (C-RSM-10).
-    pub(super) async fn not_found(&self, ids: &[RequestId], clear_cookie: bool) -> CallError {
+    pub(crate) async fn not_found(&self, ids: &[RequestId], clear_cookie: bool) -> CallError {
         let confirm = |&id| self.cx.sessions.confirm_end(id, &self.request);
         join_all(ids.iter().map(confirm)).await;
         CallError {
@@ -251,7 +251,7 @@ impl<J: SessionService> Lookup<'_, J> {
     }
 
     /// Whether a session is live and usable, by local state.
-    pub(super) fn is_usable(&self, id: RequestId) -> bool {
+    pub(crate) fn is_usable(&self, id: RequestId) -> bool {
         self.connection.is_in(id, &self.request) || self.relation(id) == Relation::Usable
     }
 
@@ -271,7 +271,7 @@ impl<J: SessionService> Lookup<'_, J> {
         self.cx.sessions.relation(id, &self.request)
     }
 
-    pub(super) fn pinned(&self) -> Pinned<J::Handle> {
+    pub(crate) fn pinned(&self) -> Pinned<J::Handle> {
         if self.pins {
             self.connection.pinned(&self.key)
         } else {

@@ -1,0 +1,4 @@
+//! Identifies the caller.
+
+pub(crate) mod credential;
+pub(crate) mod link;
