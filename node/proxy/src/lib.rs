@@ -15,6 +15,7 @@
 //! | [`auth`] | credentials, and the callers behind them |
 //! | [`tunnel`], [`relay`] | one running tunnel, and those that pass through this node |
 //! | [`health`] | failing and stalled workers |
+//! | [`llm`] | the routes and formats of LLM servers |
 //! | [`io`] | buffers, windows and wrappers of byte streams |
 
 pub mod admission;

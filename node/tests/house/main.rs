@@ -35,10 +35,10 @@ const PURE: &[&str] = &[
     "node/proxy/src/balance/rank.rs",
     "node/proxy/src/call/retry.rs",
     "node/proxy/src/call/rewrite/caching.rs",
-    "node/proxy/src/llm/management.rs",
+    "node/proxy/src/llm",
     "node/proxy/src/call/select/allow.rs",
     "node/proxy/src/call/models/resolve.rs",
-    "node/proxy/src/llm/route.rs",
+    "node/proxy/src/call/models/plan.rs",
     "node/proxy/src/session/pin.rs",
     "node/proxy/src/listen/frames.rs",
     "node/proxy/src/listen/protocol.rs",
@@ -298,6 +298,29 @@ fn confined_apis_are_used_only_in_their_modules() {
                 "the exception of {file} for {word} is no longer needed"
             ));
         }
+    }
+    report(wrong);
+}
+
+#[test]
+fn only_llm_knows_the_paths_of_llm_servers_and_it_uses_no_other_module() {
+    let mut wrong = Vec::new();
+    for source in sources() {
+        let Some(path) = source
+            .path
+            .strip_prefix("node/proxy/src/")
+            .filter(|path| !path.contains("tests"))
+        else {
+            continue;
+        };
+        let forbidden = if path.starts_with("llm/") {
+            &["crate::"][..]
+        } else {
+            &["\"/v1", "\"/api/"]
+        };
+        let code = source.code(false);
+        let found = forbidden.iter().filter(|text| code.contains(**text));
+        wrong.extend(found.map(|text| format!("{} has {text}: see llm/mod.rs", source.path)));
     }
     report(wrong);
 }

@@ -1,7 +1,7 @@
 //! A connection's cached authorization. A call with the same key and target is not validated again while the catalog is unchanged.
 
 use super::select::admit::Terms;
-use super::select::function::Route;
+use super::select::function::Destination;
 use crate::auth::identity::{self, Caller, KeyValidation};
 use pontoon_proto::head::Head;
 use pontoon_proto::id::{FunctionId, VersionId};
@@ -18,13 +18,13 @@ pub(super) enum Target<S> {
 }
 
 impl<'a> Target<&'a str> {
-    /// `None` if the route needs no function, or a model that was not read yet.
-    pub(super) fn of(route: Route<'a>, model: Option<&'a str>) -> Option<Self> {
-        match (route, model) {
-            (Route::Id(id), _) => Some(Self::Id(id)),
-            (Route::Name(name), _) => Some(Self::Name(name)),
-            (Route::Host(label), _) => Some(Self::Host(label)),
-            (Route::Model, Some(model)) => Some(Self::Model(model)),
+    /// `None` if the destination needs no function, or a model that was not read yet.
+    pub(super) fn of(destination: Destination<'a>, model: Option<&'a str>) -> Option<Self> {
+        match (destination, model) {
+            (Destination::Id(id), _) => Some(Self::Id(id)),
+            (Destination::Name(name), _) => Some(Self::Name(name)),
+            (Destination::Host(label), _) => Some(Self::Host(label)),
+            (Destination::Content, Some(model)) => Some(Self::Model(model)),
             _ => None,
         }
     }

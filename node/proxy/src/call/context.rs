@@ -5,7 +5,7 @@ use super::body::buffer_budget::BufferBudget;
 use super::connection::{Connection, Origin};
 use super::in_flight::InFlight;
 use super::limits::Limits;
-use super::models::holder::Objects;
+use super::models::memory::Objects;
 use super::rewrite::forwarded;
 use super::rewrite::headers::CookiePolicy;
 use crate::auth::nvcf::Authority;
@@ -19,6 +19,7 @@ use crate::telemetry::log_limiter::LogLimiter;
 use futures::future::BoxFuture;
 use http::HeaderMap;
 use pontoon_net::tls::Tls;
+use pontoon_proto::fault::Fault;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::Command;
 use std::sync::Arc;
@@ -73,6 +74,19 @@ impl<J: SessionService> Context<J> {
     /// Whether clients should use another node: this one's replicas are stale, or its certificate has expired.
     pub(super) fn is_unhealthy(&self) -> bool {
         self.catalog.stale().is_some() || self.tls.as_ref().is_some_and(Tls::has_expired)
+    }
+
+    /// Runs a lookup in this node's replica. `FunctionNotFound` is confirmed by a linearizable read (H-7).
+    pub(super) async fn in_catalog<T>(
+        &self,
+        lookup: impl Fn(&Catalog) -> Result<T, Fault>,
+    ) -> Result<T, Fault> {
+        let replica = &self.catalog;
+        match lookup(&replica.state()) {
+            Err(Fault::FunctionNotFound) => {}
+            found => return found,
+        }
+        lookup(&*replica.read().await.ok_or(Fault::DirectoryUnavailable)?)
     }
 
     /// The origin of a call: the connection's peer, or the client that a trusted load balancer reports.

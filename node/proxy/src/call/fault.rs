@@ -16,18 +16,16 @@ use std::fmt::Write as _;
 
 /// The properties of a request that determine the format of the node's own responses.
 #[derive(Clone, Debug)]
-pub(crate) struct ReplyFormat {
+pub(crate) struct ReplyFormat<'a> {
     pub(super) dialect: Dialect,
     content_type: Option<HeaderValue>,
     head_only: bool,
-    /// The client uses TLS, to this node or to a load balancer.
-    pub(super) tls: bool,
+
     /// The page's origin, for CORS.
     origin: Option<HeaderValue>,
     pub(super) body: ErrorBody,
-    /// Appended to the error's text. A thin pointer, because every call stores it.
-    #[expect(clippy::box_collection, reason = "see above")]
-    pub(super) detail: Option<Box<String>>,
+    /// Appended to the error's text.
+    pub(super) detail: Option<&'a str>,
 }
 
 /// The body of an error for a client that does not use gRPC.
@@ -53,28 +51,22 @@ pub(crate) struct Extras {
     pub log_id: Option<u64>,
 }
 
-impl ReplyFormat {
+impl ReplyFormat<'_> {
     /// Extracts the format from a request.
-    pub(crate) fn of(request: &request::Parts, tls: bool) -> Self {
+    pub(crate) fn of(request: &request::Parts) -> Self {
         Self {
             dialect: Dialect::of(&request.headers),
             content_type: request.headers.get(CONTENT_TYPE).cloned(),
             head_only: request.method == Method::HEAD,
-            tls,
             origin: request.headers.get(ORIGIN).cloned(),
             body: ErrorBody::Text,
             detail: None,
         }
     }
-
-    /// The request's `Origin` header, if any.
-    pub(crate) fn origin(&self) -> Option<&HeaderValue> {
-        self.origin.as_ref()
-    }
 }
 
 /// Renders an error. If the body is empty, the headers end the response.
-pub(crate) fn render(fault: Fault, format: &ReplyFormat, extras: Extras) -> Response<Bytes> {
+pub(crate) fn render(fault: Fault, format: &ReplyFormat<'_>, extras: Extras) -> Response<Bytes> {
     let row = fault.row();
     let mut text = row.text.to_owned();
     if let Some(detail) = &format.detail {
@@ -135,7 +127,7 @@ pub(crate) fn render(fault: Fault, format: &ReplyFormat, extras: Extras) -> Resp
     if format.dialect == Dialect::Plain {
         headers::date(headers);
     }
-    cors::allow(headers, format.origin());
+    cors::allow(headers, format.origin.as_ref());
     response
 }
 
@@ -182,14 +174,14 @@ mod tests {
     use super::*;
     use http::Request;
 
-    fn format(method: &str, content_type: &str) -> ReplyFormat {
+    fn format(method: &str, content_type: &str) -> ReplyFormat<'static> {
         let (parts, ()) = Request::builder()
             .method(method)
             .header("content-type", content_type)
             .body(())
             .unwrap()
             .into_parts();
-        ReplyFormat::of(&parts, false)
+        ReplyFormat::of(&parts)
     }
 
     fn header<'a>(response: &'a Response<Bytes>, name: &str) -> &'a str {

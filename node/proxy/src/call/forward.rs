@@ -1,26 +1,31 @@
 //! Forwards a call to its worker, in as many attempts as [`retry`] allows.
 
-use super::acquire::locate::{Backend, CallError, Located};
+use super::Call;
+use super::acquire::Acquired;
+use super::acquire::locate::{Backend, Located};
+use super::acquire::wanted::{self, Ends};
+use super::authenticate::Identity;
+use super::body::Body;
 use super::connection::Joining;
 use super::exchange::{End, Exchange};
-use super::prepare::Prepared;
+use super::models::by_content;
+use super::progress::Progress;
 use super::retry::{self, Decision, Delivery, FailedAttempt, Failover, Target};
 use super::rewrite::grpc_web::GrpcWeb;
 use super::rewrite::introduction::IdentityValues;
 use super::rewrite::request_head::{self, CallInfo, CredentialSource};
 use super::rewrite::worker_host::WorkerHost;
-use crate::llm::management;
-use crate::telemetry::access_log::Ending;
-use pontoon_proto::id::RequestId;
-
-use super::Call;
-use super::acquire::wanted::Ends;
 use super::rewrite::{caching, cors, envelope, headers};
-use crate::admission::CallRequest;
+use super::select::admit::Terms;
+use super::select::selection::Selection;
+use super::stop::CallError;
+use crate::admission::{CallRequest, Eligible};
+use crate::auth::identity::Caller;
 use crate::health::{Watched, is_grpc_probe};
 use crate::relay::AttemptId;
 use crate::session::SessionHandle;
 use crate::session::SessionService;
+use crate::telemetry::access_log::Ending;
 use crate::timeouts;
 use crate::tunnel::{CallKind, WorkerStream};
 use crate::upstream::Purpose;
@@ -29,10 +34,13 @@ use h2::Reason;
 use http::HeaderValue;
 use http::header::{AUTHORIZATION, EXPECT, ORIGIN};
 use http::{HeaderMap, Method, Request, StatusCode};
+use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::{clock, tasks};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Dialect;
 use pontoon_proto::head::SESSION_NAME;
+use pontoon_proto::head::Wanted;
+use pontoon_proto::id::RequestId;
 use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
@@ -45,47 +53,141 @@ const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for ending, in its directory, a session that the application no longer needs.
 const END_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl<J: SessionService> Call<'_, J> {
-    pub(super) async fn forward(
+/// A call that is ready to be forwarded.
+pub(super) struct Prepared<M: SessionHandle> {
+    pub(super) located: Located<M>,
+    request: CallRequest,
+    wanted: Wanted,
+    pub(super) caller: Caller,
+    source: CredentialSource,
+    pub(super) terms: Terms,
+    pub(super) is_by_content: bool,
+    is_buffered: bool,
+    has_model: bool,
+}
+
+impl<M: SessionHandle> Prepared<M> {
+    pub(super) fn new(
+        acquired: Acquired<M>,
+        identity: Identity,
+        selection: Selection,
+        body: &Body,
+    ) -> Self {
+        Self {
+            located: acquired.located,
+            request: acquired.request,
+            wanted: acquired.wanted,
+            caller: identity.caller,
+            source: identity.source,
+            terms: selection.terms,
+            is_by_content: selection.is_by_content,
+            is_buffered: body.fields().is_some(),
+            has_model: body.model().is_some(),
+        }
+    }
+}
+
+/// The state of the forwarding, besides the exchange.
+struct Forwarder<'a, 'p, J: SessionService> {
+    call: &'a Call<'a, J>,
+    progress: &'a mut Progress<'p>,
+    /// The worker's response contains its version's session header.
+    is_session_issued: bool,
+}
+
+pub(super) async fn run<J: SessionService>(
+    call: &Call<'_, J>,
+    exchange: &mut Exchange,
+    draining: &mut Draining,
+    progress: &mut Progress<'_>,
+    prepared: &mut Prepared<J::Handle>,
+) -> Ending {
+    let mut forwarder = Forwarder {
+        call,
+        progress,
+        is_session_issued: false,
+    };
+    let ending = {
+        let forward = pin!(forwarder.forward(exchange, prepared));
+        // When the node stops, the codec aborts all calls except those that have upgraded their connection.
+        tokio::select! {
+            biased;
+            ending = forward => Some(ending),
+            () = draining.reached(Stage::Stopped), if call.upgrade().is_some() => None,
+        }
+    };
+    let ending = ending.unwrap_or_else(|| Ending::Carried(exchange.cancel(None)));
+    if let Backend::Session(held) = &prepared.located.backend
+        && !matches!(&ending, Ending::Carried(end) if !exchange.was_cut(end))
+    {
+        held.joined.mark_cut();
+    }
+    if let Ending::Carried(End::Whole(status)) = ending {
+        if let (Eligible::WithModel(model), None) =
+            (&prepared.request.eligible, &prepared.request.model)
+            && status.is_success()
+        {
+            by_content::remember(
+                call,
+                &prepared.caller,
+                &prepared.terms.function,
+                model,
+                prepared.is_by_content,
+            );
+        }
+        forwarder.note_authorization(exchange, prepared, status);
+    }
+    forwarder.end_session_if_due(prepared, &ending);
+    ending
+}
+
+impl<J: SessionService> Forwarder<'_, '_, J> {
+    fn reject(&mut self, exchange: &mut Exchange, error: CallError) -> Ending {
+        self.progress.reject(self.call, exchange, error)
+    }
+
+    async fn forward(
         &mut self,
         exchange: &mut Exchange,
-        call: &mut Prepared<J::Handle>,
+        prepared: &mut Prepared<J::Handle>,
     ) -> Ending {
-        let is_stateless = matches!(call.located.backend, Backend::Stateless(_));
-        let has_session_header = call
+        let is_stateless = matches!(prepared.located.backend, Backend::Stateless(_));
+        let has_session_header = prepared
             .terms
             .interfaces
-            .session_header(call.located.version)
+            .session_header(prepared.located.version)
             .is_some();
-        if call.request.shared.is_some() && !is_stateless || has_session_header {
+        if prepared.request.shared.is_some() && !is_stateless || has_session_header {
             // Suppresses the cookie: the key or that header identifies the session, and a cookie would outlive it.
 
-            self.connection.needs_cookie(call.located.id);
+            self.call.connection.needs_cookie(prepared.located.id);
         }
         let fault = loop {
-            if self.needs_grpc_port(call) {
-                call.request.kind = CallKind::Grpc;
-                call.located.stream = None;
+            if self.needs_grpc_port(prepared) {
+                prepared.request.kind = CallKind::Grpc;
+                prepared.located.stream = None;
                 tokio::select! {
                     biased;
-                    stream = Box::pin(self.retry_stream(call, None)) => match stream {
-                        Ok(stream) => call.located.stream = Some(stream),
+                    stream = Box::pin(self.retry_stream(prepared, None)) => match stream {
+                        Ok(stream) => prepared.located.stream = Some(stream),
                         Err(fault) => break fault,
                     },
                     () = exchange.client_leaves() => return Ending::LeftEarly,
                 }
             }
-            let sent_to = call.located.id;
-            self.registration.set_id(sent_to);
-            let end = match &call.located.backend {
+            let sent_to = prepared.located.id;
+            self.call.registration.set_id(sent_to);
+            let end = match &prepared.located.backend {
                 Backend::Opening(open) => {
-                    match Box::pin(self.attempt_while_opening(exchange, open.clone(), call)).await {
+                    match Box::pin(self.attempt_while_opening(exchange, open.clone(), prepared))
+                        .await
+                    {
                         ControlFlow::Continue(end) => end,
                         ControlFlow::Break(ending) => return ending,
                     }
                 }
                 _ => {
-                    self.attempt(exchange, call.located.stream.take(), call)
+                    self.attempt(exchange, prepared.located.stream.take(), prepared)
                         .await
                 }
             };
@@ -99,15 +201,15 @@ impl<J: SessionService> Call<'_, J> {
                 end => return Ending::Carried(end),
             };
             let attempt = FailedAttempt {
-                number: self.log.attempts,
-                delivery: delivery(exchange, &call.located, sent_to, is_harmless).await,
-                target: target(&call.located.backend, exchange),
+                number: exchange.attempts,
+                delivery: delivery(exchange, &prepared.located, sent_to, is_harmless).await,
+                target: target(&prepared.located.backend, exchange),
                 has_request: exchange.can_repeat(),
             };
             let unless_delivered = match retry::decide(attempt) {
                 Decision::Retry { unless_delivered } => unless_delivered,
                 Decision::FailOver => {
-                    if let Backend::Stateless(assignment) = &mut call.located.backend {
+                    if let Backend::Stateless(assignment) = &mut prepared.located.backend {
                         assignment.fail_over();
                     }
                     None
@@ -117,16 +219,16 @@ impl<J: SessionService> Call<'_, J> {
                 }
                 Decision::Refuse | Decision::Fail => break exchange.last_fault(),
             };
-            self.cx.counters.calls_retried.add();
+            self.call.cx.counters.calls_retried.add();
             let failed_at = clock::now();
             let stream = tokio::select! {
                 biased;
-                stream = Box::pin(self.retry_stream(call, unless_delivered)) => stream,
+                stream = Box::pin(self.retry_stream(prepared, unless_delivered)) => stream,
                 () = exchange.client_leaves() => return Ending::LeftEarly,
             };
-            self.log.waited_again(failed_at.elapsed());
+            self.progress.log.waited_again(failed_at.elapsed());
             match stream {
-                Ok(stream) => call.located.stream = Some(stream),
+                Ok(stream) => prepared.located.stream = Some(stream),
                 Err(fault @ Fault::DirectoryUnavailable) => break exchange.unless_delivered(fault),
                 // The session had ended before the call arrived.
                 Err(fault @ Fault::SessionNotFound) if exchange.was_rejected() => {
@@ -138,19 +240,19 @@ impl<J: SessionService> Call<'_, J> {
         if let Some(end) = Box::pin(exchange.send_first_response()).await {
             return Ending::Carried(end);
         }
-        let fault = retry::final_fault(target(&call.located.backend, exchange), fault);
+        let fault = retry::final_fault(target(&prepared.located.backend, exchange), fault);
         let error = CallError {
             is_stateless,
-            ..CallError::of(call.located.id, fault)
+            ..CallError::of(prepared.located.id, fault)
         };
         self.reject(exchange, error)
     }
 
     /// Whether a gRPC-Web call has a stream to the HTTP port of a worker that serves gRPC on another one.
-    fn needs_grpc_port(&self, call: &Prepared<J::Handle>) -> bool {
-        self.format.dialect == Dialect::GrpcWeb
-            && call.request.kind == CallKind::Plain
-            && call
+    fn needs_grpc_port(&self, prepared: &Prepared<J::Handle>) -> bool {
+        self.call.head.dialect == Dialect::GrpcWeb
+            && prepared.request.kind == CallKind::Plain
+            && prepared
                 .located
                 .stream
                 .as_ref()
@@ -160,11 +262,11 @@ impl<J: SessionService> Call<'_, J> {
     /// A stream for the next attempt: to the same worker in a session, otherwise to any.
     async fn retry_stream(
         &self,
-        call: &mut Prepared<J::Handle>,
+        prepared: &mut Prepared<J::Handle>,
         unless_delivered: Option<AttemptId>,
     ) -> Result<WorkerStream, Fault> {
-        let request = &call.request;
-        match &mut call.located.backend {
+        let request = &prepared.request;
+        match &mut prepared.located.backend {
             Backend::Session(held) => {
                 // The call's own deadline may have passed. A live sidecar still gets enough time to dial.
                 let deadline = request.deadline.max(clock::now() + timeouts::FIRST_TUNNEL);
@@ -175,7 +277,11 @@ impl<J: SessionService> Call<'_, J> {
                     .await
                     .unwrap_or(Err(Fault::WorkerLost));
                 if let Err(Fault::SessionNotFound) = stream {
-                    self.cx.sessions.confirm_end(call.located.id, request).await;
+                    self.call
+                        .cx
+                        .sessions
+                        .confirm_end(prepared.located.id, request)
+                        .await;
                 }
                 stream
             }
@@ -190,24 +296,27 @@ impl<J: SessionService> Call<'_, J> {
         &mut self,
         exchange: &mut Exchange,
         stream: Option<WorkerStream>,
-        call: &Prepared<J::Handle>,
+        prepared: &Prepared<J::Handle>,
     ) -> End {
         let host = stream
             .as_ref()
             .and_then(|stream| stream.overrides().host.as_ref());
-        let host = host.and_then(|host| WorkerHost::new(self.parts, self.origin.tls, host));
-        let (request, stream) = match self.worker_request(exchange, stream, host.as_deref(), call) {
-            Ok(ready) => ready,
-            Err(fault) => return End::Unsendable(fault),
-        };
-        let offered = &self.parts.headers;
+        let host =
+            host.and_then(|host| WorkerHost::new(self.call.parts, self.call.origin.tls, host));
+        let (request, stream) =
+            match self.worker_request(exchange, stream, host.as_deref(), prepared) {
+                Ok(ready) => ready,
+                Err(fault) => return End::Unsendable(fault),
+            };
+        let call = self.call;
+        let offered = &call.parts.headers;
         let rewrite = move |headers: &mut HeaderMap| {
             if let Some(host) = &host {
                 host.rewrite_response(headers);
             }
-            self.rewrite_response(headers, call);
+            self.rewrite_response(headers, prepared);
         };
-        match (&call.upgrade, stream) {
+        match (call.upgrade(), stream) {
             (Some(upgrade), WorkerStream::H1(lease)) => {
                 Box::pin(exchange.upgrade(upgrade, request, lease, offered, rewrite)).await
             }
@@ -221,13 +330,13 @@ impl<J: SessionService> Call<'_, J> {
         &mut self,
         exchange: &mut Exchange,
         open: Joining<J::Handle>,
-        call: &mut Prepared<J::Handle>,
+        prepared: &mut Prepared<J::Handle>,
     ) -> ControlFlow<Ending, End> {
-        let connection = self.connection;
-        let stream = call.located.stream.take();
-        let mut open = open.map_ok(|joined| connection.hold_new(&joined, &call.request));
+        let connection = self.call.connection;
+        let stream = prepared.located.stream.take();
+        let mut open = open.map_ok(|joined| connection.hold_new(&joined, &prepared.request));
         let (end, opened) = {
-            let mut attempt = pin!(self.attempt(exchange, stream, call));
+            let mut attempt = pin!(self.attempt(exchange, stream, prepared));
             tokio::select! {
                 biased;
                 opened = &mut open => (attempt.await, Some(opened)),
@@ -248,9 +357,9 @@ impl<J: SessionService> Call<'_, J> {
         };
         match opened {
             Ok(held) => {
-                call.located = Located::session(held, None);
-                self.log.session = Some(call.located.id);
-                self.log.version = Some(call.located.version);
+                prepared.located = Located::session(held, None);
+                self.progress
+                    .located(prepared.located.id, prepared.located.version);
                 ControlFlow::Continue(end)
             }
             Err(failed) if has_failed => {
@@ -268,21 +377,23 @@ impl<J: SessionService> Call<'_, J> {
         exchange: &mut Exchange,
         stream: Option<WorkerStream>,
         host: Option<&WorkerHost>,
-        call: &Prepared<J::Handle>,
+        prepared: &Prepared<J::Handle>,
     ) -> Result<(Request<()>, WorkerStream), Fault> {
-        let cx = self.cx;
-        let parts = self.parts;
-        let version = call.located.version;
+        let cx = self.call.cx;
+        let parts = self.call.parts;
+        let version = prepared.located.version;
         let stream = stream.ok_or(Fault::Internal)?;
-        let introduced = IdentityValues::of(&call.caller, &call.terms, version, &cx.region);
+        let introduced = IdentityValues::of(&prepared.caller, &prepared.terms, version, &cx.region);
         let info = CallInfo {
-            session: call.located.id,
-            introduction: self.connection.introduce(&introduced),
-            forward_credentials: call.terms.forwards_credentials(call.caller.tenant, version),
-            client: cx.forwards_address.then_some(self.origin),
-            tls: self.origin.tls,
-            waited: call.request.began.elapsed(),
-            credential: self.credential,
+            session: prepared.located.id,
+            introduction: self.call.connection.introduce(&introduced),
+            forward_credentials: prepared
+                .terms
+                .forwards_credentials(prepared.caller.tenant, version),
+            client: cx.forwards_address.then_some(self.call.origin),
+            tls: self.call.origin.tls,
+            waited: prepared.request.began.elapsed(),
+            credential: prepared.source,
         };
         let mut request =
             request_head::for_worker(parts, &info).map_err(|_| Fault::NotSupported)?;
@@ -290,15 +401,15 @@ impl<J: SessionService> Call<'_, J> {
             host.rewrite_request(&mut request);
         }
         request_head::add_server_key(&mut request, stream.overrides());
-        if let Some(header) = call.terms.interfaces.session_header(version) {
-            envelope::unwrap(request.headers_mut(), header, call.located.envelope_key)
+        if let Some(header) = prepared.terms.interfaces.session_header(version) {
+            envelope::unwrap(request.headers_mut(), header, prepared.located.envelope_key)
                 .inspect_err(|_| {
-                    self.log.reason =
+                    self.progress.log.reason =
                         Some("the session header's value was not issued in this session")
                 })?;
         }
         // A name that ends with a space belongs to a subject's session, and was not chosen by the client.
-        if let Some(name) = &call.request.name
+        if let Some(name) = &prepared.request.name
             && !name.text.ends_with(' ')
             && let Ok(name) = HeaderValue::from_bytes(name.text.as_bytes())
         {
@@ -315,56 +426,68 @@ impl<J: SessionService> Call<'_, J> {
         let web_origin = exchange.web.and_then(|_| parts.headers.get(ORIGIN));
         exchange.web_origin = web_origin.cloned().map(Box::new);
         // For a buffered body, `100 Continue` has been sent already.
-        if self.log.attempts == 0 && self.content.is_none() && parts.headers.contains_key(EXPECT) {
+        if exchange.attempts == 0 && !prepared.is_buffered && parts.headers.contains_key(EXPECT) {
             exchange.responder.send_continue();
         }
-        let is_watched = !call.request.unslotted && !is_grpc_probe(parts.uri.path());
+        let is_watched = !prepared.request.unslotted && !is_grpc_probe(parts.uri.path());
         let watched = is_watched.then(|| Watched {
-            model: call.request.model.clone(),
-            is_in_session: !matches!(call.located.backend, Backend::Stateless(_)),
-            is_grpc: call.request.kind == CallKind::Grpc,
-            expects_output: call.upgrade.is_none() && !parts.method.is_safe(),
+            model: prepared.request.model.clone(),
+            is_in_session: !matches!(prepared.located.backend, Backend::Stateless(_)),
+            is_grpc: prepared.request.kind == CallKind::Grpc,
+            expects_output: self.call.upgrade().is_none() && !parts.method.is_safe(),
         });
         exchange.begin_attempt(&stream, watched);
-        exchange.reads_tokens = self.parts.method == Method::POST
-            && !call.request.unslotted
-            && call.terms.interfaces.is_openai(version);
-        exchange.reads_model = self.log.model.is_none();
-        exchange.keeps_errors = matches!(&call.located.backend, Backend::Stateless(assignment) if assignment.may_fail_over());
-        let tunnel = stream.count_call(self.log.trace);
-        self.log.sent(tunnel, request.headers_mut());
-        if let (Some(upgrade), WorkerStream::H1(_)) = (&call.upgrade, &stream) {
+        exchange.reads_tokens = self.call.parts.method == Method::POST
+            && !prepared.request.unslotted
+            && prepared.terms.interfaces.is_openai(version);
+        exchange.reads_model = !prepared.has_model;
+        exchange.keeps_errors = matches!(&prepared.located.backend, Backend::Stateless(assignment) if assignment.may_fail_over());
+        let tunnel = stream.count_call(self.progress.log.trace);
+        self.progress.log.sent(tunnel, request.headers_mut());
+        if let (Some(upgrade), WorkerStream::H1(_)) = (self.call.upgrade(), &stream) {
             upgrade.apply(&mut request);
         }
         Ok((request, stream))
     }
 
     /// Reports to the worker's health whether its server has accepted a call without a credential of the client (K-HLT-5).
-    pub(super) fn note_authorization(
+    fn note_authorization(
         &self,
         exchange: &Exchange,
-        call: &Prepared<J::Handle>,
+        prepared: &Prepared<J::Handle>,
         status: StatusCode,
     ) {
-        let Some(worker) = exchange.worker().filter(|_| !call.request.unslotted) else {
+        let Some(worker) = exchange.worker().filter(|_| !prepared.request.unslotted) else {
             return;
         };
-        let version = call.located.version;
+        let version = prepared.located.version;
         let has_own = || {
-            self.parts.headers.contains_key(AUTHORIZATION)
-                && (!request_head::is_authorization(&self.parts.headers, self.credential)
-                    || call.terms.forwards_credentials(call.caller.tenant, version))
+            self.call.parts.headers.contains_key(AUTHORIZATION)
+                && (!request_head::is_authorization(&self.call.parts.headers, prepared.source)
+                    || prepared
+                        .terms
+                        .forwards_credentials(prepared.caller.tenant, version))
         };
         if status != StatusCode::UNAUTHORIZED {
             worker.note_authorized();
-        } else if !has_own() && !management::is_management(&self.parts.method, &self.parts.uri) {
-            worker.note_unauthorized(call.terms.interfaces.is_openai(version));
+        } else if !has_own() && !self.call.route.is_management() {
+            worker.note_unauthorized(prepared.terms.interfaces.is_openai(version));
         }
     }
 
     /// Ends the session of a version with a session header, if the application has none in it (C-APP-2).
-    pub(super) fn end_session_if_due(&self, call: &Prepared<J::Handle>, ending: &Ending) {
-        let is_due = match call.ends {
+    fn end_session_if_due(&self, prepared: &Prepared<J::Handle>, ending: &Ending) {
+        if prepared
+            .terms
+            .interfaces
+            .session_header(prepared.located.version)
+            .is_none()
+        {
+            return;
+        }
+        let is_named = prepared.request.name.is_some();
+        let is_due = match wanted::ends(prepared.wanted, self.call.parts, &prepared.terms, is_named)
+        {
             Ends::Never => false,
             Ends::UnlessIssued => !self.is_session_issued,
             Ends::IfAccepted => {
@@ -374,11 +497,11 @@ impl<J: SessionService> Call<'_, J> {
         if !is_due {
             return;
         }
-        let cx = Arc::clone(self.cx);
-        let id = call.located.id;
+        let cx = Arc::clone(self.call.cx);
+        let id = prepared.located.id;
         let request = CallRequest {
             deadline: clock::now() + END_TIMEOUT,
-            ..call.request.clone()
+            ..prepared.request.clone()
         };
         tasks::spawn(tasks::Kind::Worker, "session end", async move {
             if let Err(Fault::DirectoryUnavailable) = cx.sessions.release(id, &request).await {
@@ -388,32 +511,40 @@ impl<J: SessionService> Call<'_, J> {
     }
 
     /// Rewrites the headers of the worker's response for the client.
-    fn rewrite_response(&mut self, headers: &mut HeaderMap, call: &Prepared<J::Handle>) {
-        self.log.response_started();
-        if let Some(header) = call.terms.interfaces.session_header(call.located.version) {
-            self.is_session_issued =
-                envelope::wrap(headers, header, call.located.id, call.located.envelope_key);
+    fn rewrite_response(&mut self, headers: &mut HeaderMap, prepared: &Prepared<J::Handle>) {
+        self.progress.log.response_started();
+        if let Some(header) = prepared
+            .terms
+            .interfaces
+            .session_header(prepared.located.version)
+        {
+            self.is_session_issued = envelope::wrap(
+                headers,
+                header,
+                prepared.located.id,
+                prepared.located.envelope_key,
+            );
         }
-        let cookie = match call.located.backend {
+        let cookie = match prepared.located.backend {
             Backend::Stateless(_) => None,
-            _ => self.cookie(call.located.id),
+            _ => self.call.cookie(prepared.located.id),
         };
-        headers::for_client(headers, call.located.id, cookie);
-        if call.request.kind != CallKind::Grpc {
+        headers::for_client(headers, prepared.located.id, cookie);
+        if prepared.request.kind != CallKind::Grpc {
             headers::date(headers);
             let sets_cookie =
-                cookie.is_some() && matches!(self.parts.method, Method::GET | Method::HEAD);
+                cookie.is_some() && matches!(self.call.parts.method, Method::GET | Method::HEAD);
             // A worker behind a browser link doesn't know that its users are authenticated.
-            if sets_cookie || self.credential == CredentialSource::Cookie {
+            if sets_cookie || prepared.source == CredentialSource::Cookie {
                 caching::keep_private(headers);
-            } else if !request_head::is_authorization(&self.parts.headers, self.credential) {
+            } else if !request_head::is_authorization(&self.call.parts.headers, prepared.source) {
                 caching::keep_private_unless_shared(headers);
             }
         }
-        if let Some(origin) = self.format.origin()
-            && call.caller.session_token().is_some()
-            && self.credential != CredentialSource::Cookie
-            && self.format.dialect == Dialect::Plain
+        if prepared.caller.session_token().is_some()
+            && let Some(origin) = self.call.parts.headers.get(ORIGIN)
+            && prepared.source != CredentialSource::Cookie
+            && self.call.head.dialect == Dialect::Plain
         {
             cors::allow_by_default(headers, origin);
         }

@@ -1,143 +1,15 @@
 //! Recognizes the management routes of LLM servers, which session tokens and guests can't use (C-TOK-5). These routes change a server
-//! for all its users, or disclose other users' data. Pure.
-//!
-//! The routes are those of Ollama 0.33, vLLM 0.36, SGLang 0.5 and 1.0, and llama.cpp's server at commit `f5e6915c2`.
+//! for all its users, or disclose other users' data. A row of the table that restricts matches in any spelling here, while one that
+//! grants matches only exactly, in [`super::route`].
 
-use super::KINDS;
+use super::object::KINDS;
+use super::table::{Access, GRPC_INFERENCE, TABLE};
 use http::{Method, Uri};
 
-/// Routes for any method: SGLang accepts `GET` for many changes. A final `*` matches any text.
-const ROUTES: &[&str] = &[
-    // Ollama.
-    "api/blobs/*",
-    "api/copy",
-    "api/create",
-    "api/delete",
-    "api/experimental/web_*",
-    "api/me",
-    "api/pull",
-    "api/push",
-    "api/signout",
-    "api/user/*",
-    "debug/pprof*",
-    // vLLM and SGLang: adapters and weights.
-    "adapters",
-    "adapters/*",
-    "load_lora_adapter*",
-    "unload_lora_adapter",
-    "update_weight*",
-    "init_weight*",
-    "weight_*",
-    "weights_checker",
-    "get_weight*",
-    "begin_weight_update",
-    "end_weight_update",
-    "plugin_weight_update",
-    "start_weight_update",
-    "start_draft_weight_update",
-    "finish_weight_update",
-    "shutdown_weight_transfer_engine",
-    "destroy_weights_update_group",
-    "send_weights_to_remote_instance",
-    "checkpoint/*",
-    "add_external_corpus",
-    "remove_external_corpus",
-    "list_external_corpora",
-    // vLLM and SGLang: the engine.
-    "abort_request*",
-    "collective_rpc",
-    "sleep",
-    "wake_up",
-    "is_sleeping",
-    "pause",
-    "resume",
-    "is_paused",
-    "pause_generation",
-    "continue_generation",
-    "slow_down",
-    "freeze_gc",
-    "scale_elastic_ep",
-    "is_scaling_elastic_ep",
-    "fault_tolerance/*",
-    "pd_role_switch",
-    "set_internal_state",
-    "open_session",
-    "close_session",
-    "generate_from_file",
-    "release_kv_cache_memory",
-    "release_memory_occupation",
-    "resume_memory_occupation",
-    // vLLM and SGLang: caches.
-    "reset_prefix_cache",
-    "reset_mm_cache",
-    "reset_encoder_cache",
-    "flush_cache",
-    "hicache/*",
-    "unified-cache/*",
-    "clear_hicache_storage_backend",
-    "get_hicache_l3_cache_layout",
-    "kv_event_sources",
-    // vLLM and SGLang: diagnostics. Both serve their metrics at any path that starts with `/metrics`.
-    "metrics*",
-    "server_info",
-    "get_server_info",
-    "load",
-    "loads",
-    "get_load",
-    "get_world_size",
-    "start_profile",
-    "stop_profile",
-    "configure_logging",
-    "set_trace_level",
-    "dumper/*",
-    "start_expert_distribution_record",
-    "stop_expert_distribution_record",
-    "dump_expert_distribution_record",
-    "remote_instance_transfer_engine_info",
-    "get_remote_instance_transfer_engine_info",
-    // llama.cpp. `predict` runs the handler that its body names.
-    "slots",
-    "slots/*",
-    "models/load",
-    "models/unload",
-    "models/sse",
-    "tools",
-    "cors-proxy",
-    "predict",
-];
-
-/// Routes of llama.cpp that `GET` and `HEAD` may use.
-const READ_ONLY: &[&str] = &["models", "props", "lora-adapters"];
-
-/// The methods of vLLM's and SGLang's gRPC services that only run or describe the model. A final `*` matches any text.
-const GRPC_INFERENCE: &[&str] = &[
-    "generate*",
-    "textgenerate",
-    "embed",
-    "textembed",
-    "classify",
-    "score",
-    "rerank",
-    "chatcomplete",
-    "complete",
-    "tokenize",
-    "detokenize",
-    "parsefunctioncall",
-    "separatereasoning",
-    "openai*",
-    "anthropic*",
-    "ollama*",
-    "healthcheck",
-    "getmodelinfo",
-    "gettokenizer",
-    "listmodels",
-];
-
-/// Whether a request is only for the tenant that owns the server: it manages that, or lists the stored objects of all users.
-pub(crate) fn is_for_owner(method: &Method, uri: &Uri) -> bool {
+/// Whether a request may list the stored objects of all users.
+pub(super) fn lists_objects(method: &Method, uri: &Uri) -> bool {
     let is_list = |segments: &[&str]| matches!(segments, [.., "v1", kind] if KINDS.contains(kind));
-    is_management(method, uri)
-        || matches!(*method, Method::GET | Method::HEAD) && in_any_spelling(uri, is_list)
+    matches!(*method, Method::GET | Method::HEAD) && in_any_spelling(uri, is_list)
 }
 
 /// Whether a path's segments match, as any of these servers may read them, or a proxy that normalizes paths.
@@ -162,7 +34,7 @@ fn in_any_spelling(uri: &Uri, matches: impl Fn(&[&str]) -> bool) -> bool {
 }
 
 /// Whether a request may reach a management route.
-pub(crate) fn is_management(method: &Method, uri: &Uri) -> bool {
+pub(super) fn is_management(method: &Method, uri: &Uri) -> bool {
     let has_parameter = |wanted: &str| {
         let mut parameters = uri
             .query()
@@ -176,15 +48,16 @@ pub(crate) fn is_management(method: &Method, uri: &Uri) -> bool {
     let reloads = uri
         .query()
         .is_some_and(|query| decode(query).contains("reload="));
-    let is_read = matches!(*method, Method::GET | Method::HEAD) && !reloads;
-    has_parameter("autoload") || in_any_spelling(uri, |segments| matches_route(segments, is_read))
+    let method = if reloads { &Method::POST } else { method };
+    has_parameter("autoload") || in_any_spelling(uri, |segments| matches_route(segments, method))
 }
 
-fn matches_route(segments: &[&str], is_read: bool) -> bool {
-    if let [service, method] = segments
+fn matches_route(segments: &[&str], method: &Method) -> bool {
+    if let [service, call] = segments
         && (service.starts_with("vllm.") || service.starts_with("sglang."))
     {
-        return *service != "vllm.inference" && !matches_any(GRPC_INFERENCE, method);
+        return *service != "vllm.inference"
+            && !GRPC_INFERENCE.iter().any(|pattern| matches(pattern, call));
     }
     let path = segments.join("/");
     // The server may have a prefix (`--api-prefix`, `--root-path`), so a route may start at any segment. Below a resource such as
@@ -195,19 +68,21 @@ fn matches_route(segments: &[&str], is_read: bool) -> bool {
         .map_or(segments.len(), |at| at + 2);
     let mut rest = path.as_str();
     segments.iter().take(starts).any(|segment| {
-        let is_match = matches_any(ROUTES, rest) || !is_read && matches_any(READ_ONLY, rest);
+        let is_match = TABLE.iter().any(|row| {
+            let applies = row.access == Access::Managed
+                || row.access == Access::ManagedMethods && row.methods.include(method);
+            applies && matches(&row.path[1..], rest)
+        });
         rest = rest.get(segment.len() + 1..).unwrap_or_default();
         is_match
     })
 }
 
-fn matches_any(patterns: &[&str], text: &str) -> bool {
-    patterns
-        .iter()
-        .any(|pattern| match pattern.strip_suffix('*') {
-            Some(prefix) => text.starts_with(prefix),
-            None => text == *pattern,
-        })
+/// A final `*` matches any text.
+pub(super) fn matches(pattern: &str, text: &str) -> bool {
+    pattern
+        .strip_suffix('*')
+        .map_or(text == pattern, |prefix| text.starts_with(prefix))
 }
 
 /// Decodes `%XX`, and the `%u00XX` of llama.cpp's HTTP library.
@@ -281,7 +156,7 @@ mod tests {
             (Method::POST, "/v1/files", false),
         ] {
             assert_eq!(
-                is_for_owner(&method, &target.parse().unwrap()),
+                lists_objects(&method, &target.parse().unwrap()),
                 expected,
                 "{target}"
             );

@@ -1,17 +1,15 @@
-//! The routes, requests and responses of LLM servers.
+//! Everything that the proxy knows about the APIs of LLM servers. Pure, and independent of the proxy's other modules.
+//!
+//! The [`table`] has a row for each endpoint. A [`route`] is the row of one request, and [`management`] recognizes the owner's routes
+//! in any spelling. [`fields`] reads a request's model, its stored [`object`] and its [`prompt`]. [`lists`] and [`tokens`] read
+//! responses.
 
 pub(crate) mod fields;
-pub(crate) mod management;
-pub(crate) mod multipart;
-pub(crate) mod prompt;
+pub(crate) mod lists;
+mod management;
+mod multipart;
+pub(crate) mod object;
+mod prompt;
 pub(crate) mod route;
+pub(crate) mod table;
 pub(crate) mod tokens;
-
-/// The prefix of the paths of OpenAI's API.
-pub(crate) const API: &str = "/v1/";
-
-/// The path of its list of models.
-pub(crate) const MODELS: &str = "/v1/models";
-
-/// The collections below `/v1/` whose objects a worker stores.
-const KINDS: [&str; 4] = ["responses", "videos", "files", "batches"];

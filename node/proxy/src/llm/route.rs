@@ -1,203 +1,192 @@
-//! Classifies requests to LLM servers by their method and path: which stored object of OpenAI's API (such as a response or a
-//! file) they name, whether they need a model, and whether they may bypass the slots. Pure.
+//! Classifies a request by its row of the table. Only the exact method and path match, because a row grants privileges such as
+//! bypassing the slots.
 
 use super::fields::Fields;
-use super::management;
-use super::{KINDS, MODELS};
+use super::table::{Access, Class, List, Row, Subject, TABLE};
+use super::{management, object};
 use http::header::CONTENT_LENGTH;
 use http::{Method, request};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-
-/// The path at which responses are created.
-const RESPONSES: &str = "/v1/responses";
-
-/// Segments below those collections that are operations, not ids.
-const OPERATIONS: [&str; 7] = [
-    "compact",
-    "input_tokens",
-    "sync",
-    "edits",
-    "extensions",
-    "generations",
-    "characters",
-];
-
-const ID_MAX: usize = 1 << 10;
-
-/// The characters that an id loses in a path.
-const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
-    .remove(b'-')
-    .remove(b'_')
-    .remove(b'.')
-    .remove(b'~');
+use percent_encoding::percent_decode_str;
+use pontoon_proto::head::Dialect;
+use std::sync::{Arc, LazyLock};
 
 /// The largest body of a request that takes no slot.
 const UNSLOTTED_BODY_MAX: u64 = 1 << 10;
 
-/// A stored object. Its id can't lead a server to another path.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Object<'a> {
-    kind: &'a str,
-    id: &'a str,
-    is_encoded: bool,
+/// The rows by [`initial`], so that a request is compared with only a few.
+static ROWS: LazyLock<[Vec<&Row>; 32]> = LazyLock::new(|| {
+    std::array::from_fn(|letter| {
+        TABLE
+            .iter()
+            .filter(|row| initial(row.path) == letter)
+            .collect()
+    })
+});
+
+fn initial(path: &str) -> usize {
+    path.as_bytes()
+        .get(1)
+        .map_or(0, |letter| usize::from(letter % 32))
 }
 
-impl<'a> Object<'a> {
-    /// `id` is a segment of a path.
-    fn new(kind: &'a str, id: &'a str) -> Option<Self> {
-        if !KINDS.contains(&kind) || id.len() > ID_MAX {
-            return None;
-        }
-        let decoded = percent_decode_str(id).decode_utf8().ok()?;
-        (is_id(&decoded) && !decoded.contains(['/', '%'])).then_some(Self {
-            kind,
-            id,
-            is_encoded: true,
-        })
-    }
+/// A request and its row, if it has one.
+#[derive(Clone, Copy)]
+pub(crate) struct Route<'a> {
+    request: &'a request::Parts,
+    row: Option<&'static Row>,
+}
 
-    /// The object that a request names in its body: the file of a new batch, or else a response.
-    pub(crate) fn in_body(request: &request::Parts, fields: &'a Fields) -> Option<Self> {
-        if is_new_batch(request) {
-            Self::with_id("files", fields.input_file.as_deref()?)
+impl<'a> Route<'a> {
+    pub(crate) fn of(request: &'a request::Parts, dialect: Dialect) -> Self {
+        let path = request.uri.path();
+        let rows = if dialect == Dialect::Plain {
+            &ROWS[initial(path)][..]
         } else {
-            Self::with_id("responses", fields.previous.as_deref()?)
+            &[]
+        };
+        let is_match = |row: &&Row| {
+            row.methods.include(&request.method) && matches_exactly(row.path, path).is_some()
+        };
+        Self {
+            request,
+            row: rows.iter().copied().find(is_match),
         }
     }
 
-    fn with_id(kind: &'a str, id: &'a str) -> Option<Self> {
-        (is_id(id) && id.len() <= ID_MAX && !id.contains('%')).then_some(Self {
-            kind,
-            id,
-            is_encoded: false,
-        })
+    pub(crate) fn class(self) -> Option<Class> {
+        Some(self.row?.class)
     }
 
-    /// The object that a path names, and the rest of the path.
-    pub(crate) fn in_path(path: &'a str) -> Option<(Self, &'a str)> {
-        let (kind, rest) = path.strip_prefix("/v1/")?.split_once('/')?;
-        let (id, rest) = rest.split_once('/').unwrap_or((rest, ""));
-        Some((Self::new(kind, id)?, rest))
+    pub(crate) fn subject(self) -> Subject {
+        self.row.map_or(Subject::Model, |row| row.subject)
     }
 
-    /// The path at which the object can be fetched.
-    pub(crate) fn path(self) -> String {
-        if self.is_encoded {
-            format!("/v1/{}/{}", self.kind, self.id)
-        } else {
-            format!(
-                "/v1/{}/{}",
-                self.kind,
-                utf8_percent_encode(self.id, ENCODED)
-            )
+    /// Whether the path is one of OpenAI's API, with or without a row.
+    pub(crate) fn is_openai(self) -> bool {
+        self.request.uri.path().starts_with("/v1/")
+    }
+
+    /// For a `GET` of the models, the id of the one that it asks for, if any.
+    pub(crate) fn model_list(self) -> Option<Option<&'a str>> {
+        let id = || self.request.uri.path().splitn(4, '/').nth(3);
+        (self.class() == Some(Class::List(List::Models)) && self.request.method == Method::GET)
+            .then(|| id().filter(|id| !id.is_empty()))
+    }
+
+    /// Whether the request may reach a management route.
+    pub(crate) fn is_management(self) -> bool {
+        let request::Parts { method, uri, .. } = self.request;
+        match self.row {
+            // The row has the only spelling.
+            Some(row)
+                if uri.query().is_none()
+                    && row.path == uri.path()
+                    && row.access == Access::Everyone =>
+            {
+                false
+            }
+            _ => management::is_management(method, uri),
         }
     }
-}
 
-fn is_id(id: &str) -> bool {
-    !matches!(id, "" | ".")
-        && !id.contains("..")
-        && !id.contains(|c: char| c.is_control() || c.is_whitespace() || ";\\".contains(c))
-        && !OPERATIONS.contains(&id)
-}
+    /// Whether the request is only for the tenant that owns the server.
+    pub(crate) fn is_for_owner(self) -> bool {
+        self.is_management() || management::lists_objects(&self.request.method, &self.request.uri)
+    }
 
-/// Whether a request may use or change other models than its `model`: a batch names them in a file, and `/api/copy` in other fields.
-pub(crate) fn hides_models(request: &request::Parts) -> bool {
-    let path = request.uri.path();
-    let decoded = percent_decode_str(path).decode_utf8_lossy();
-    let is_batch = decoded.contains("/batches") && !is_about_object(request);
-    is_batch
-        || request.method == Method::DELETE && path != "/api/delete"
-        || !matches!(path, "/api/pull" | "/api/delete")
-            && management::is_management(&request.method, &request.uri)
-}
-
-/// Whether a request is a turn of a conversation. It may also have `previous_response_id`.
-pub(crate) fn is_chat(request: &request::Parts) -> bool {
-    request.method == Method::POST
-        && matches!(
-            request.uri.path(),
-            RESPONSES | "/v1/chat/completions" | "/v1/messages" | "/api/chat"
-        )
-}
-
-fn is_new_batch(request: &request::Parts) -> bool {
-    request.method == Method::POST && request.uri.path() == "/v1/batches"
-}
-
-/// Whether a request's body is read if there are several workers, because it has a conversation or names a stored object.
-pub(crate) fn prefers_a_worker(request: &request::Parts) -> bool {
-    is_chat(request) || is_new_batch(request)
-}
-
-/// Whether a request gets Ollama's list of installed or of loaded models.
-pub(crate) fn is_ollama_list(request: &request::Parts) -> bool {
-    request.method == Method::GET && matches!(request.uri.path(), "/api/tags" | "/api/ps")
-}
-
-/// Whether a request of Ollama's API concerns an installed model, which it may name in other fields than `model`.
-pub(crate) fn is_about_model(request: &request::Parts) -> bool {
-    matches!(
-        request.uri.path(),
-        "/api/show" | "/api/delete" | "/api/copy"
-    )
-}
-
-/// Whether a request uploads a file, which names no model.
-pub(crate) fn is_upload(request: &request::Parts) -> bool {
-    let path = request.uri.path();
-    let is_part = |rest: &str| {
-        let (id, rest) = rest.split_once('/').unwrap_or_default();
-        Object::new("files", id).is_some() && matches!(rest, "parts" | "complete" | "cancel")
-    };
-    request.method == Method::POST
-        && (matches!(path, "/v1/files" | "/v1/uploads")
-            || path.strip_prefix("/v1/uploads/").is_some_and(is_part))
-}
-
-/// Whether a request only reads or changes a stored object, so that it needs no model.
-pub(crate) fn is_about_object(request: &request::Parts) -> bool {
-    Object::in_path(request.uri.path()).is_some_and(|(_, rest)| matches!(rest, "cancel" | "remix"))
-}
-
-/// Whether a request is so cheap that it may bypass the slots of a version with `--api openai` (C-API-4).
-pub(crate) fn is_unslotted(request: &request::Parts, has_body: bool) -> bool {
-    let path = request.uri.path();
-    let rest = || Object::in_path(path).map(|(_, rest)| rest);
-    match request.method {
-        Method::GET | Method::HEAD if !has_body => {
-            let is_list = |path: &str| {
-                path.strip_prefix("/v1/")
-                    .is_some_and(|kind| KINDS.contains(&kind))
-            };
-            // With `stream=true`, a poll lasts until the response is complete.
-            let is_stream = || {
-                let mut pairs = request.uri.query().unwrap_or_default().split('&');
-                pairs.any(|pair| {
-                    pair.strip_prefix("stream=")
-                        .is_some_and(|value| !matches!(value, "false" | "False" | "0"))
-                })
-            };
-            matches!(
-                path,
-                MODELS | "/" | "/health" | "/version" | "/api/version" | "/api/tags" | "/api/ps"
-            ) || is_list(path)
-                || path.starts_with("/v1/models/")
-                || matches!(rest(), Some("" | "input_items")) && !is_stream()
+    /// Whether the request only reads, or deletes a stored object.
+    pub(crate) fn runs_nothing(self) -> bool {
+        match self.request.method {
+            Method::GET | Method::HEAD => true,
+            Method::DELETE => self.subject() == Subject::Object,
+            _ => false,
         }
-        Method::DELETE => !has_body && rest() == Some(""),
-        Method::POST if path == "/api/show" || rest() == Some("cancel") => {
-            let length = request.headers.get(CONTENT_LENGTH);
+    }
+
+    /// Whether the request changes a stored object, so that it needs no model.
+    pub(crate) fn changes_object(self) -> bool {
+        self.class() == Some(Class::Change) && self.subject() == Subject::Object
+    }
+
+    /// Whether the request may use or change other models than its own: a batch names them in a file, and a copy in other fields.
+    pub(crate) fn hides_models(self) -> bool {
+        if self.runs_nothing() || matches!(self.class(), Some(Class::ChangeModel(_))) {
+            return false;
+        }
+        let path = percent_decode_str(self.request.uri.path()).decode_utf8_lossy();
+        self.request.method == Method::DELETE
+            || path.contains("/batches") && !self.changes_object()
+            || self.is_management()
+    }
+
+    /// The model that the request names, in any field of its API.
+    pub(crate) fn model(self, fields: &Fields) -> Option<Arc<str>> {
+        let other = fields.name.as_deref().or(fields.source.as_deref());
+        let other = other.filter(|_| self.subject() == Subject::Installed);
+        fields.model.clone().or_else(|| other.map(Arc::from))
+    }
+
+    /// The path of the stored object that the request continues.
+    pub(crate) fn object(self, fields: Option<&Fields>) -> Option<String> {
+        match self.subject() {
+            Subject::Object => Some(object::in_path(self.request.uri.path()).to_owned()),
+            Subject::InputFile => object::with_id("files", fields?.input_file.as_deref()?),
+            _ => object::with_id("responses", fields?.previous.as_deref()?),
+        }
+    }
+
+    /// Whether the request is so cheap that it may bypass the slots (C-API-4).
+    pub(crate) fn is_unslotted(self, has_body: bool) -> bool {
+        let is_small = || {
+            let length = self.request.headers.get(CONTENT_LENGTH);
             let length = length.and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-            !has_body || length.is_some_and(|length| length <= UNSLOTTED_BODY_MAX)
-        }
-        _ => false,
+            self.request.method == Method::POST
+                && length.is_some_and(|length| length <= UNSLOTTED_BODY_MAX)
+        };
+        // With `stream=true`, a poll lasts until the response is complete.
+        let is_stream = || {
+            let pairs = self.request.uri.query().unwrap_or_default().split('&');
+            let mut values = pairs.filter_map(|pair| pair.strip_prefix("stream="));
+            values.any(|value| !matches!(value, "false" | "False" | "0"))
+        };
+        self.row.is_some_and(|row| !row.takes_slot) && (!has_body || is_small()) && !is_stream()
     }
+}
+
+fn matches_exactly(mut pattern: &str, mut path: &str) -> Option<()> {
+    while let Some((before, rest)) = pattern.split_once('{') {
+        let (name, after) = rest.split_once('}')?;
+        let rest = path.strip_prefix(before)?;
+        let (segment, rest) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let is_valid = if name == "kind" {
+            object::KINDS.contains(&segment)
+        } else {
+            object::is_encoded_id(segment)
+        };
+        is_valid.then_some(())?;
+        pattern = after;
+        path = rest;
+    }
+    management::matches(pattern, path).then_some(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn c_tok_5_no_row_for_everyone_is_a_management_route() {
+        for row in TABLE.iter().filter(|row| row.access == Access::Everyone) {
+            let path = row.path.replace("{kind}", "files").replace("{id}", "a");
+            for method in [Method::GET, Method::POST, Method::DELETE] {
+                let is_managed = management::is_management(&method, &path.parse().unwrap());
+                assert!(
+                    !(is_managed && row.methods.include(&method)),
+                    "{method} {path}"
+                );
+            }
+        }
+    }
 
     #[test]
     fn c_api_4_lists_versions_polls_and_cancels_take_no_slot() {
@@ -224,21 +213,11 @@ mod tests {
                 .body(())
                 .unwrap()
                 .into_parts();
-            assert_eq!(is_unslotted(&parts, length > 0), expected, "{line}");
-        }
-    }
-
-    #[test]
-    fn c_obj_2_an_id_cannot_change_the_path_of_its_lookup() {
-        let path = |id| Object::with_id("responses", id).map(Object::path);
-        assert_eq!(path("resp_1").as_deref(), Some("/v1/responses/resp_1"));
-        let long = "a".repeat(ID_MAX + 1);
-        assert_eq!(
-            path("_a+b/c?").as_deref(),
-            Some("/v1/responses/_a%2Bb%2Fc%3F")
-        );
-        for id in ["", ".", "..", "a/../b", "%2e", "a b", "a\r\n", &long] {
-            assert_eq!(path(id), None, "{id}");
+            assert_eq!(
+                Route::of(&parts, Dialect::Plain).is_unslotted(length > 0),
+                expected,
+                "{line}"
+            );
         }
     }
 }

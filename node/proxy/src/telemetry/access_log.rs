@@ -73,7 +73,7 @@ pub(crate) struct AccessLog {
     pub(crate) reason: Option<&'static str>,
     /// The `grpc-status` of the worker's response.
     pub(crate) grpc_status: Option<u8>,
-    pub(crate) attempts: u32,
+    attempts: u32,
     /// The number of the last attempt's tunnel, as in that tunnel's own log line.
     tunnel: Option<NonZeroU64>,
     span: Span,
@@ -113,10 +113,10 @@ pub(crate) enum Ending {
 
 impl AccessLog {
     /// Starts the entry of a call whose headers have arrived.
-    pub(crate) fn start(connection: u64, request: &request::Parts) -> Self {
+    pub(crate) fn start(connection: u64, request: &request::Parts, started_at: Instant) -> Self {
         Self {
             connection,
-            started_at: clock::now(),
+            started_at,
             response_at: None,
             trace: Trace::read(&request.headers),
             caller: None,
@@ -140,11 +140,6 @@ impl AccessLog {
             tunnel: None,
             span: traces::request("call", &request.headers),
         }
-    }
-
-    /// When the request headers arrived.
-    pub(crate) fn started_at(&self) -> Instant {
-        self.started_at
     }
 
     /// Records an attempt over `tunnel`, and propagates the call's span to the worker in `headers`.

@@ -1,14 +1,32 @@
 //! Routes a call to its session on an inactive version. A version's state governs only new sessions and stateless calls (C-ERR-5).
 
 use super::locate::Lookup;
+use super::request;
+use crate::auth::identity::Caller;
+use crate::call::Call;
 use crate::call::connection::Pinned;
+use crate::call::select::admit::Terms;
 use crate::session::{Relation, SessionService};
 use pontoon_proto::head::Wanted;
 use pontoon_proto::id::RequestId;
 
+/// The terms of the inactive version on which the call's session runs, if any.
+pub(in crate::call) fn terms_of_session<J: SessionService>(
+    call: &Call<'_, J>,
+    caller: &Caller,
+    terms: &Terms,
+) -> Option<Terms> {
+    let has_session = |terms: &&Terms| {
+        request::lookup(call, caller, terms, call.arrived_at)
+            .is_ok_and(|lookup| lookup.has_session())
+    };
+    let found = terms.inactive.as_ref()?.iter().find(has_session)?;
+    Some(found.for_call(&call.head))
+}
+
 impl<J: SessionService> Lookup<'_, J> {
     /// Whether the call belongs to a live session on one of its versions, by local state.
-    pub(crate) fn has_session(&self) -> bool {
+    fn has_session(&self) -> bool {
         let is_usable = |id: &RequestId| self.is_usable(*id);
         let cookies = &self.head.cookies;
         let is_shared = || {

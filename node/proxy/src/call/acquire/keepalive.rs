@@ -1,6 +1,7 @@
 //! Handles the absorbed calls with which `pontoon connect` checks its options, and opens and keeps its session (C-ABS-4).
 
-use super::locate::{CallError, Lookup};
+use super::locate::Lookup;
+use crate::call::stop::CallError;
 use crate::session::SessionService;
 use http::{HeaderMap, Method, request};
 use pontoon_proto::head::{Head, KEEPALIVE, Wanted};

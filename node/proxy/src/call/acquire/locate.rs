@@ -18,6 +18,7 @@ use crate::balance::Assignment;
 use crate::call::connection::{Connection, Failed, Joining, Pinned, SessionHold};
 use crate::call::context::Context;
 use crate::call::select::admit;
+use crate::call::stop::CallError;
 use crate::session::pin::Key;
 use crate::session::{Relation, SessionHandle, SessionService, SpeculativeStream};
 use crate::tunnel::WorkerStream;
@@ -43,7 +44,8 @@ pub(crate) struct Lookup<'a, J: SessionService> {
     pub(crate) cx: &'a Arc<Context<J>>,
     pub(crate) connection: &'a Arc<Connection<J::Handle>>,
     pub(crate) caller: &'a Caller,
-    pub(crate) head: &'a Head<'a>,
+    /// The call's headers, with the session that it asks for.
+    pub(crate) head: Head<'a>,
     pub(crate) request: CallRequest,
     /// Calls of a connection with the same key may share a session.
     pub(crate) key: Key,
@@ -80,38 +82,6 @@ impl<M: SessionHandle> Located<M> {
             envelope_key: held.joined.envelope_key(),
             backend: Backend::Session(held),
             stream,
-        }
-    }
-}
-
-/// The reason why a call fails, with the headers that the response needs.
-pub(crate) struct CallError {
-    pub(crate) fault: Fault,
-    /// The call's request id, if it has one yet.
-    pub(crate) session: Option<RequestId>,
-    /// The id is a stateless call's, so no cookie is set.
-    pub(crate) is_stateless: bool,
-    /// The client's cookie names a session that has ended (C-RSP-3).
-    pub(crate) clear_cookie: bool,
-}
-
-impl CallError {
-    /// The error of a call in this session.
-    pub(crate) fn of(session: RequestId, fault: Fault) -> Self {
-        Self {
-            session: Some(session),
-            ..fault.into()
-        }
-    }
-}
-
-impl From<Fault> for CallError {
-    fn from(fault: Fault) -> Self {
-        Self {
-            fault,
-            session: None,
-            is_stateless: false,
-            clear_cookie: false,
         }
     }
 }

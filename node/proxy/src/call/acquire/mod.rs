@@ -1,8 +1,222 @@
-//! Gets a session or a slot for a call.
+//! Gets a session or a slot for a call, and a stream to its worker.
+//!
+//! [`request`] builds the lookup. [`wanted`] decides which session is meant, and [`locate`] finds or opens it, unless the call is
+//! [`stateless`]. A session may be [`named`], or on an [`inactive`] version. A [`keepalive`] keeps it for a client that makes no calls.
 
-pub(crate) mod inactive;
-pub(crate) mod keepalive;
-pub(crate) mod locate;
-pub(crate) mod named;
-pub(crate) mod stateless;
-pub(crate) mod wanted;
+pub(super) mod inactive;
+mod keepalive;
+pub(super) mod locate;
+mod named;
+pub(super) mod request;
+mod stateless;
+pub(super) mod wanted;
+
+use super::Call;
+use super::body::Body;
+use super::models::{Narrowed, resolve};
+use super::progress::Progress;
+use super::rewrite::headers;
+use super::select::admit::Terms;
+use super::select::interface;
+use super::select::selection::Selection;
+use super::stop::{CallError, Reason, Stop};
+use crate::admission::{CallRequest, Eligible};
+use crate::auth::identity::Caller;
+use crate::session::SessionHandle;
+use crate::session::SessionService;
+use crate::telemetry::access_log::AccessLog;
+use crate::timeouts;
+use crate::tunnel::CallKind;
+use bytes::Bytes;
+use http::{HeaderValue, Method, Response};
+use keepalive::Keepalive;
+use locate::{Backend, Located, Lookup};
+use pontoon_proto::fault::Fault;
+use pontoon_proto::head::{KEEPALIVE, NO_QUORUM, SESSION_SHARED, Wanted};
+use tokio::time::Instant;
+
+/// A call's claim on a worker.
+pub(super) struct Acquired<M: SessionHandle> {
+    pub(super) located: Located<M>,
+    pub(super) request: CallRequest,
+    /// The session that it has asked for.
+    pub(super) wanted: Wanted,
+}
+
+/// `None` if the call's chosen worker has been replaced. Its wait for a worker counts from `since`.
+pub(super) async fn acquire<J: SessionService>(
+    call: &Call<'_, J>,
+    caller: &Caller,
+    selection: &Selection,
+    narrowed: &Narrowed,
+    body: &Body,
+    since: Instant,
+    progress: &mut Progress<'_>,
+) -> Result<Option<Acquired<J::Handle>>, Stop> {
+    let terms = &selection.terms;
+    let mut lookup = request::lookup(call, caller, terms, since)?;
+    progress.wants(lookup.head.session);
+    apply(call, &mut lookup.request, terms, narrowed, body);
+    log_model(call, progress.log, &lookup.request, terms, narrowed, body);
+    let is_stateless = lookup.choose_stateless(&call.parts.headers);
+    if call.head.absorb && matches!(call.parts.method, Method::POST | Method::DELETE) {
+        return Err(Box::pin(absorb(call, &mut lookup, terms, is_stateless, progress.log)).await);
+    }
+    progress.log.admitted_at = Some(since);
+    let request = &mut lookup.request;
+    let located = if !is_stateless {
+        if request.name.is_some() && call.parts.headers.contains_key(KEEPALIVE) {
+            Box::pin(lookup.check_name(&call.parts.headers)).await?;
+        }
+        lookup.locate().await
+    } else if request.unslotted && request.kind == CallKind::Grpc {
+        Box::pin(stateless::assign_or_queue(call, request, body))
+            .await
+            .map_err(CallError::from)
+    } else if let Some(worker) = selection.chosen {
+        match Box::pin(stateless::assign_chosen(call, request, body, worker)).await {
+            Some(located) => located.map_err(CallError::from),
+            None => return Ok(None),
+        }
+    } else {
+        stateless::assign(call, request, body)
+            .await
+            .map_err(CallError::from)
+    };
+    let located = located.map_err(|error| explain_timeout(error, &lookup))?;
+    progress.located(located.id, located.version);
+    if let Backend::Stateless(assignment) = &located.backend {
+        progress.log.is_stateless = true;
+        progress.log.remembered = assignment.has_remembered_worker();
+    }
+    Ok(Some(Acquired {
+        located,
+        request: lookup.request,
+        wanted: lookup.head.session,
+    }))
+}
+
+/// Limits a request to the workers that can serve it, and decides whether it takes a slot.
+fn apply<J: SessionService>(
+    call: &Call<'_, J>,
+    request: &mut CallRequest,
+    terms: &Terms,
+    narrowed: &Narrowed,
+    body: &Body,
+) {
+    // A stored object or a chosen worker has one version, so the weights don't apply.
+    request.named |= matches!(narrowed.eligible, Eligible::Only(_) | Eligible::Exactly(_));
+    request.unslotted = match request.kind {
+        CallKind::Upgrade => false,
+        CallKind::Grpc => is_health_or_reflection(call.parts.uri.path()),
+        CallKind::Plain => {
+            call.is_probe && !body.exists
+                || call.route.is_unslotted(body.exists)
+                    && terms.interfaces.all(interface::is_openai)
+                    && (!body.exists || body.fields().is_some())
+        }
+    };
+    if request.unslotted {
+        // Such a call always dials.
+        request.deadline = request.deadline.max(request.began + timeouts::FIRST_TUNNEL);
+    }
+    if narrowed.eligible != Eligible::All
+        && let Some(name) = narrowed.model.as_ref().or(body.model())
+    {
+        request.model = resolve::known_name(&call.cx.catalog.state(), &terms.versions, name);
+    }
+    request.eligible = narrowed.eligible.clone();
+}
+
+fn log_model<J: SessionService>(
+    call: &Call<'_, J>,
+    log: &mut AccessLog,
+    request: &CallRequest,
+    terms: &Terms,
+    narrowed: &Narrowed,
+    body: &Body,
+) {
+    log.is_cheap = request.unslotted;
+    log.model = request
+        .model
+        .as_ref()
+        .or(narrowed.model.as_ref())
+        .or(body.model())
+        .cloned();
+    log.is_model_known = request.model.is_some();
+    log.is_model_function = body.model().is_some_and(|name| {
+        let catalog = call.cx.catalog.state();
+        let mut names = catalog
+            .aliases(terms.function.id)
+            .iter()
+            .chain([&terms.function.name]);
+        names.any(|own| **own == **name)
+    });
+}
+
+/// Whether a path is a method of gRPC's health or reflection service. Tools call those beside the call that they need a slot for.
+fn is_health_or_reflection(path: &str) -> bool {
+    matches!(
+        path,
+        "/grpc.health.v1.Health/Check"
+            | "/grpc.health.v1.Health/List"
+            | "/grpc.health.v1.Health/Watch"
+            | "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
+            | "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
+    )
+}
+
+/// Opens, finds or ends a session without a call to its worker (C-ABS). The response has the session's id and cookie.
+async fn absorb<J: SessionService>(
+    call: &Call<'_, J>,
+    lookup: &mut Lookup<'_, J>,
+    terms: &Terms,
+    is_stateless: bool,
+    log: &mut AccessLog,
+) -> Stop {
+    let keepalive = Keepalive::of(call.parts);
+    // Only one that may need a slot counts as a call of its function.
+    let may_open = !is_stateless
+        && !matches!(lookup.head.session, Wanted::Named(_))
+        && keepalive.is_none_or(|kind| kind == Keepalive::Open);
+    log.admitted_at = may_open.then_some(lookup.request.began);
+    let absorbed = match keepalive {
+        _ if is_stateless => return Fault::NoSessions.into(),
+        Some(keepalive) => lookup.keep_alive(keepalive).await,
+        None => lookup.absorb(&call.parts.method).await,
+    };
+    let mut response = Response::new(Bytes::new());
+    let headers = response.headers_mut();
+    match absorbed {
+        Ok(Some(id)) => headers::for_client(headers, id, call.cookie(id)),
+        Ok(None) => {}
+        Err(error) => return explain_timeout(error, lookup).into(),
+    }
+    for (name, is_set) in [
+        (NO_QUORUM, !call.cx.catalog.is_connected()),
+        (
+            SESSION_SHARED,
+            wanted::is_selected_by_credential(lookup.caller, terms),
+        ),
+    ] {
+        if is_set {
+            headers.insert(name, HeaderValue::from_static("true"));
+        }
+    }
+    Stop::Respond(Box::new(response))
+}
+
+/// Adds the reason why a call without a session has timed out in its queue.
+fn explain_timeout<J: SessionService>(mut error: CallError, lookup: &Lookup<'_, J>) -> CallError {
+    let catalog = lookup.cx.catalog.state();
+    let has_sessions = lookup
+        .request
+        .versions
+        .iter()
+        .any(|one| !catalog.stateless(one.id));
+    let is_resume = lookup.head.session != Wanted::Any && has_sessions;
+    if error.fault == Fault::NoWorkerInTime && error.session.is_none() && !is_resume {
+        error.reason = Reason::Timeout(lookup.cx.balancer.explain(&lookup.request));
+    }
+    error
+}

@@ -1,6 +1,7 @@
 //! Finds, opens and ends named sessions, which a call selects by a name instead of an id (C-NAM).
 
-use super::locate::{ATTEMPTS, CallError, Located, Lookup};
+use super::locate::{ATTEMPTS, Located, Lookup};
+use crate::call::stop::CallError;
 use crate::session::SessionService;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::RequestId;

@@ -8,15 +8,19 @@ use super::locate::{Backend, Located, Lookup};
 use crate::admission::{CallRequest, route};
 use crate::balance::{Conversation, LaterTurn, Preference};
 use crate::call::Call;
+use crate::call::body::Body;
 use crate::call::connection::Pinned;
+use crate::call::select::chosen;
 use crate::session::SessionService;
 use http::header::{HeaderMap, HeaderValue};
 use pontoon_net::random;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{SESSION_OPTIONAL, Wanted};
-use pontoon_proto::id::{RequestId, VersionId};
+use pontoon_proto::id::{RequestId, VersionId, WorkerId};
 use ring::digest::{SHA256, digest};
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
 
 impl<J: SessionService> Lookup<'_, J> {
     /// Decides whether the call is stateless, and narrows its versions to that kind. If a function has both kinds, a call that
@@ -53,81 +57,113 @@ impl<J: SessionService> Lookup<'_, J> {
     }
 }
 
-impl<J: SessionService> Call<'_, J> {
-    /// Admits a stateless call, and waits for a stream to a worker.
-    pub(crate) async fn assign(&self, request: &CallRequest) -> Result<Located<J::Handle>, Fault> {
-        let mut assignment = Box::new(self.cx.balancer.admit(request)?);
-        assignment.preference = self.preference(request, assignment.version());
-        let stream = Some(assignment.stream(request).await?);
-        Ok(Located {
-            id: RequestId::from_random(random::bytes()),
-            version: assignment.version(),
-            envelope_key: None,
-            backend: Backend::Stateless(assignment),
-            stream,
-        })
-    }
+/// How often a waiting call checks whether its chosen worker has a successor.
+const SUCCESSOR_INTERVAL: Duration = Duration::from_millis(500);
 
-    /// As [`Call::assign`] for a call without a slot. Streams may hold all tunnels for those indefinitely, so it then takes a slot.
-    pub(crate) async fn assign_or_queue(
-        &self,
-        request: &mut CallRequest,
-    ) -> Result<Located<J::Handle>, Fault> {
-        let brief = CallRequest {
-            deadline: request.began + crate::timeouts::FIRST_TUNNEL,
-            ..request.clone()
-        };
-        match self.assign(&brief).await {
-            Err(Fault::NoWorkerInTime | Fault::RateExceeded) => request.unslotted = false,
-            result => return result,
+/// Admits a stateless call, and waits for a stream to a worker.
+pub(super) async fn assign<J: SessionService>(
+    call: &Call<'_, J>,
+    request: &CallRequest,
+    body: &Body,
+) -> Result<Located<J::Handle>, Fault> {
+    let mut assignment = Box::new(call.cx.balancer.admit(request)?);
+    assignment.preference = preference(call, request, body, assignment.version());
+    let stream = Some(assignment.stream(request).await?);
+    Ok(Located {
+        id: RequestId::from_random(random::bytes()),
+        version: assignment.version(),
+        envelope_key: None,
+        backend: Backend::Stateless(assignment),
+        stream,
+    })
+}
+
+/// As [`assign`] for a call without a slot. Streams may hold all tunnels for those indefinitely, so it then takes a slot.
+pub(super) async fn assign_or_queue<J: SessionService>(
+    call: &Call<'_, J>,
+    request: &mut CallRequest,
+    body: &Body,
+) -> Result<Located<J::Handle>, Fault> {
+    let brief = CallRequest {
+        deadline: request.began + crate::timeouts::FIRST_TUNNEL,
+        ..request.clone()
+    };
+    match assign(call, &brief, body).await {
+        Err(Fault::NoWorkerInTime | Fault::RateExceeded) => request.unslotted = false,
+        result => return result,
+    }
+    assign(call, request, body).await
+}
+
+/// As [`assign`] at a chosen worker. `None` if another one has its name by now, because a restarted worker has a new id.
+pub(super) async fn assign_chosen<J: SessionService>(
+    call: &Call<'_, J>,
+    request: &CallRequest,
+    body: &Body,
+    worker: WorkerId,
+) -> Option<Result<Located<J::Handle>, Fault>> {
+    let is_replaced = || {
+        let name = chosen::name(&call.parts.headers);
+        let named = call.cx.balancer.workers_named(request.versions[0].id, name);
+        matches!(named[..], [other] if other != worker)
+    };
+    let replaced = async {
+        while !is_replaced() {
+            sleep(SUCCESSOR_INTERVAL).await;
         }
-        self.assign(request).await
+    };
+    tokio::select! {
+        biased;
+        located = assign(call, request, body) => Some(located),
+        () = replaced => None,
     }
+}
 
-    fn preference(&self, request: &CallRequest, version: VersionId) -> Preference {
-        let model = request
-            .model
-            .as_ref()
-            .or(self.model())
-            .map(|name| crc32c::crc32c(name.as_bytes()));
-        let prompt = self
-            .content
-            .as_ref()
-            .and_then(|content| content.fields.prompt);
-        let conversation = prompt.and_then(|prompt| {
-            let hashes = [model.unwrap_or_default(), prompt.hash()?];
-            let turn = prompt.has_output.then_some(LaterTurn {
-                bytes: prompt.bytes,
-                has_cache_key: prompt.cache_key.is_some(),
-            });
-            Some(Conversation::new(
-                (request.tenant, request.owner),
-                hashes,
-                turn,
-            ))
+fn preference<J: SessionService>(
+    call: &Call<'_, J>,
+    request: &CallRequest,
+    body: &Body,
+    version: VersionId,
+) -> Preference {
+    let model = request
+        .model
+        .as_ref()
+        .or(body.model())
+        .map(|name| crc32c::crc32c(name.as_bytes()));
+    let prompt = body.fields().and_then(|fields| fields.prompt);
+    let conversation = prompt.and_then(|prompt| {
+        let hashes = [model.unwrap_or_default(), prompt.hash()?];
+        let turn = prompt.has_output.then_some(LaterTurn {
+            bytes: prompt.bytes,
+            has_cache_key: prompt.cache_key.is_some(),
         });
-        Preference {
-            affinity: self.affinity(version),
-            conversation,
-            model,
-        }
+        Some(Conversation::new(
+            (request.tenant, request.owner),
+            hashes,
+            turn,
+        ))
+    });
+    Preference {
+        affinity: affinity(call, version),
+        conversation,
+        model,
     }
+}
 
-    /// A hash of the header by which a version groups calls. Nothing else of the header is kept.
-    fn affinity(&self, version: VersionId) -> Option<u64> {
-        let catalog = self.cx.catalog.state();
-        let name = catalog.affinity(version).filter(|name| !name.is_empty())?;
-        // Clients may split a cookie into several headers.
-        let values = self.parts.headers.get_all(name);
-        let value: Vec<u8> = values
-            .iter()
-            .flat_map(HeaderValue::as_bytes)
-            .copied()
-            .collect();
-        if value.is_empty() {
-            return None;
-        }
-        let hash = digest(&SHA256, &value);
-        Some(u64::from_be_bytes(*hash.as_ref().first_chunk()?))
+/// A hash of the header by which a version groups calls. Nothing else of the header is kept.
+fn affinity<J: SessionService>(call: &Call<'_, J>, version: VersionId) -> Option<u64> {
+    let catalog = call.cx.catalog.state();
+    let name = catalog.affinity(version).filter(|name| !name.is_empty())?;
+    // Clients may split a cookie into several headers.
+    let values = call.parts.headers.get_all(name);
+    let value: Vec<u8> = values
+        .iter()
+        .flat_map(HeaderValue::as_bytes)
+        .copied()
+        .collect();
+    if value.is_empty() {
+        return None;
     }
+    let hash = digest(&SHA256, &value);
+    Some(u64::from_be_bytes(*hash.as_ref().first_chunk()?))
 }

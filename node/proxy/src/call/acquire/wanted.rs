@@ -103,14 +103,14 @@ pub(crate) fn is_selected_by_credential(caller: &Caller, terms: &Terms) -> bool 
     caller.granted_session().is_some() || is_personal(terms)
 }
 
-/// When the call ends its session. `head` has been through [`choose`].
+/// When the call ends its session. `session` is from [`choose`].
 pub(crate) fn ends(
-    head: &Head<'_>,
+    session: Wanted,
     request: &request::Parts,
     terms: &Terms,
     is_named: bool,
 ) -> Ends {
-    match head.session {
+    match session {
         Wanted::Named(id)
             if request.method == Method::DELETE && enveloped(request, terms) == Some(Some(id)) =>
         {

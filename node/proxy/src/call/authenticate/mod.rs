@@ -1,4 +1,96 @@
-//! Identifies the caller.
+//! Identifies the caller: from the connection's cache, by a [`credential`] in a header, or by a browser's [`link`].
 
-pub(crate) mod credential;
-pub(crate) mod link;
+mod credential;
+pub(super) mod link;
+
+use super::cached_auth::CachedAuth;
+use super::progress::Progress;
+use super::rewrite::request_head::CredentialSource;
+use super::stop::{CallError, Reason, Stop};
+use super::{Call, is_unambiguous_subject};
+use crate::auth::identity::Caller;
+use crate::auth::oidc::Rejected;
+use crate::session::SessionService;
+use pontoon_net::clock;
+use pontoon_proto::fault::Fault;
+use pontoon_proto::head::Head;
+use pontoon_proto::key;
+use std::sync::Arc;
+
+/// An authenticated caller.
+pub(super) struct Identity {
+    pub(super) caller: Caller,
+    pub(super) source: CredentialSource,
+    /// The connection's cache, if the caller is from there.
+    pub(super) cached: Option<Arc<CachedAuth>>,
+}
+
+pub(super) async fn authenticate<J: SessionService>(
+    call: &Call<'_, J>,
+    progress: &mut Progress<'_>,
+) -> Result<Identity, Stop> {
+    let cx = call.cx;
+    if let Some(reason) = cx.catalog.stale() {
+        return Err(CallError::because(Fault::DirectoryUnavailable, Reason::Logged(reason)).into());
+    }
+    if let Some(token) = link::token(call) {
+        let (caller, redirect) = Box::pin(link::open(call, token)).await?;
+        progress.authenticated(&caller);
+        return Err(Stop::Respond(Box::new(redirect)));
+    }
+    if let Some(identity) = from_cache(call) {
+        progress.authenticated(&identity.caller);
+        return Ok(identity);
+    }
+    // Boxed, because most calls are cached.
+    let identity = Box::pin(identify(call, &call.head)).await?;
+    if !is_unambiguous_subject(identity.caller.subject()) {
+        let reason = "the credential's subject would reach workers as another subject";
+        return Err(CallError::because(Fault::InvalidCredential, Reason::Logged(reason)).into());
+    }
+    progress.authenticated(&identity.caller);
+    call.registration.set_caller(&identity.caller, None);
+    Ok(identity)
+}
+
+fn from_cache<J: SessionService>(call: &Call<'_, J>) -> Option<Identity> {
+    let cached = call.connection.cached_auth()?;
+    let caller = cached
+        .caller(&call.head, &call.cx.catalog.state(), clock::unix_seconds())?
+        .clone();
+    call.cx.counters.key_uses.note(caller.key()?);
+    Some(Identity {
+        caller,
+        source: call.credential,
+        cached: Some(cached),
+    })
+}
+
+/// Authenticates by the usual credential headers. If they contain neither a valid credential nor one of Pontoon's,
+/// `authorization` belongs to the worker, and an API key header or a browser link's cookie is used instead (C-KEY-7).
+pub(super) async fn identify<J: SessionService>(
+    call: &Call<'_, J>,
+    head: &Head<'_>,
+) -> Result<Identity, Rejected> {
+    let usual = credential::authenticate(call.cx, head).await;
+    let is_final = usual.is_ok()
+        || head
+            .credential
+            .is_ok_and(|credential| credential.starts_with(key::PREFIX));
+    let (source, caller) = match head.api_key {
+        _ if is_final => (call.credential, usual),
+        Some(api_key) => (
+            CredentialSource::ApiKey,
+            credential::by_key_or_session_token(call.cx, api_key).await,
+        ),
+        None => (
+            CredentialSource::Cookie,
+            link::by_cookie(call).await.unwrap_or(usual),
+        ),
+    };
+    Ok(Identity {
+        caller: caller?,
+        source,
+        cached: None,
+    })
+}

@@ -51,122 +51,120 @@ impl AsRef<[u8]> for Buffer {
     }
 }
 
-impl<J: SessionService> Call<'_, J> {
-    /// Reads the request's body, which can still be forwarded afterwards. `None` if the client has left.
-    ///
-    /// # Errors
-    ///
-    /// `BodyTooLarge` above `max` bytes, `RateExceeded` if the budget stays used up, and `BodyTimeout`.
-    pub(crate) async fn buffer_body(
-        &self,
-        exchange: &mut Exchange,
-        user: User,
-        max: usize,
-        limits: Limits,
-    ) -> Result<Option<Bytes>, Fault> {
-        let mut buffer = Buffer::default();
-        let filled = self.fill(&mut buffer, exchange, user, max, limits).await;
-        if let Some(reservation) = &mut buffer.reservation {
-            buffer.bytes.shrink_to_fit();
-            reservation.shrink_to(buffer.bytes.len());
-        }
-        let read = Bytes::from_owner(buffer);
-        match filled {
-            Ok(Filled::Whole(trailers)) => {
-                exchange.body = Some(Source::Buffered(read.clone(), trailers));
-                Ok(Some(read))
-            }
-            Ok(Filled::Left) => Ok(None),
-            Err(_) if limits == Limits::Stream => {
-                exchange.body = exchange.body.take().map(|rest| rest.after(read));
-                Ok(Some(Bytes::new()))
-            }
-            Err(fault) => Err(fault),
-        }
+/// Reads the request's body, which can still be forwarded afterwards. `None` if the client has left.
+///
+/// # Errors
+///
+/// `BodyTooLarge` above `max` bytes, `RateExceeded` if the budget stays used up, and `BodyTimeout`.
+pub(crate) async fn read<J: SessionService>(
+    call: &Call<'_, J>,
+    exchange: &mut Exchange,
+    user: User,
+    max: usize,
+    limits: Limits,
+) -> Result<Option<Bytes>, Fault> {
+    let mut buffer = Buffer::default();
+    let filled = fill(call, &mut buffer, exchange, user, max, limits).await;
+    if let Some(reservation) = &mut buffer.reservation {
+        buffer.bytes.shrink_to_fit();
+        reservation.shrink_to(buffer.bytes.len());
     }
+    let read = Bytes::from_owner(buffer);
+    match filled {
+        Ok(Filled::Whole(trailers)) => {
+            exchange.body = Some(Source::Buffered(read.clone(), trailers));
+            Ok(Some(read))
+        }
+        Ok(Filled::Left) => Ok(None),
+        Err(_) if limits == Limits::Stream => {
+            exchange.body = exchange.body.take().map(|rest| rest.after(read));
+            Ok(Some(Bytes::new()))
+        }
+        Err(fault) => Err(fault),
+    }
+}
 
-    /// Reads the body into `buffer`, which has all bytes that were taken even after an error.
-    async fn fill(
-        &self,
-        buffer: &mut Buffer,
-        exchange: &mut Exchange,
-        user: User,
-        max: usize,
-        limits: Limits,
-    ) -> Result<Filled, Fault> {
-        let headers = &self.parts.headers;
-        let declared = headers
-            .get(CONTENT_LENGTH)
-            .and_then(|value| value.to_str().ok()?.parse().ok());
-        let most = declared.unwrap_or(max);
-        if most > max {
-            return Err(Fault::BodyTooLarge);
-        }
-        if headers.contains_key(EXPECT) {
-            exchange.responder.send_continue();
-        }
-        let mut start = clock::now();
-        let mut window = exchange.held.share();
-        let reservation_timeout = match limits {
-            Limits::Reject => RESERVATION_TIMEOUT,
-            Limits::Stream => OPTIONAL_RESERVATION_TIMEOUT,
-        };
-        let source = exchange.body.as_mut().ok_or(Fault::Internal)?;
-        let trailers = loop {
-            let deadline =
-                start + TIMEOUT + Duration::from_secs((buffer.bytes.len() / RATE_MIN) as u64);
-            let timed_out = |_| Fault::BodyTimeout;
-            let frame = match timeout_at(deadline, poll_fn(|cx| source.poll_data(cx)))
-                .await
-                .map_err(timed_out)?
-            {
-                Some(Ok(frame)) => frame,
-                Some(Err(_)) => return Ok(Filled::Left),
-                None => {
-                    break timeout_at(deadline, poll_fn(|cx| source.poll_trailers(cx)))
-                        .await
-                        .map_err(timed_out)?;
-                }
-            };
-            let length = buffer.bytes.len() + frame.len();
-            let mut within_limits = if length > most {
-                Err(Fault::BodyTooLarge)
-            } else {
-                Ok(())
-            };
-            if within_limits.is_ok() && length > UNRESERVED_MAX && buffer.reservation.is_none() {
-                let began = clock::now();
-                let _paused = source
-                    .flow_control()
-                    .map(|stream| self.connection.pause(stream));
-                buffer.reservation = tokio::select! {
-                    biased;
-                    reserved = timeout(reservation_timeout, self.cx.buffers.reserve(user, most)) => reserved.ok(),
-                    _ = poll_fn(|cx| exchange.responder.poll_reset(cx)) => return Ok(Filled::Left),
-                };
-                start += began.elapsed();
-                if buffer.reservation.is_some() {
-                    buffer.bytes.reserve_exact(most - buffer.bytes.len());
-                } else {
-                    within_limits = Err(Fault::RateExceeded);
-                }
-            }
-            if limits == Limits::Reject {
-                within_limits?;
-            }
-            source.release(frame.len());
-            // Beyond its capacity, the vector must not double.
-            if within_limits.is_err() {
-                buffer.bytes.reserve_exact(frame.len());
-            }
-            buffer.bytes.extend_from_slice(&frame);
-            within_limits?;
-            window.sent(length, || source.flow_control());
-        };
-        Ok(trailers.map_or(Filled::Left, |trailers| {
-            Filled::Whole(trailers.map(Box::new))
-        }))
+/// Reads the body into `buffer`, which has all bytes that were taken even after an error.
+async fn fill<J: SessionService>(
+    call: &Call<'_, J>,
+    buffer: &mut Buffer,
+    exchange: &mut Exchange,
+    user: User,
+    max: usize,
+    limits: Limits,
+) -> Result<Filled, Fault> {
+    let headers = &call.parts.headers;
+    let declared = headers
+        .get(CONTENT_LENGTH)
+        .and_then(|value| value.to_str().ok()?.parse().ok());
+    let most = declared.unwrap_or(max);
+    if most > max {
+        return Err(Fault::BodyTooLarge);
     }
+    if headers.contains_key(EXPECT) {
+        exchange.responder.send_continue();
+    }
+    let mut start = clock::now();
+    let mut window = exchange.held.share();
+    let reservation_timeout = match limits {
+        Limits::Reject => RESERVATION_TIMEOUT,
+        Limits::Stream => OPTIONAL_RESERVATION_TIMEOUT,
+    };
+    let source = exchange.body.as_mut().ok_or(Fault::Internal)?;
+    let trailers = loop {
+        let deadline =
+            start + TIMEOUT + Duration::from_secs((buffer.bytes.len() / RATE_MIN) as u64);
+        let timed_out = |_| Fault::BodyTimeout;
+        let frame = match timeout_at(deadline, poll_fn(|cx| source.poll_data(cx)))
+            .await
+            .map_err(timed_out)?
+        {
+            Some(Ok(frame)) => frame,
+            Some(Err(_)) => return Ok(Filled::Left),
+            None => {
+                break timeout_at(deadline, poll_fn(|cx| source.poll_trailers(cx)))
+                    .await
+                    .map_err(timed_out)?;
+            }
+        };
+        let length = buffer.bytes.len() + frame.len();
+        let mut within_limits = if length > most {
+            Err(Fault::BodyTooLarge)
+        } else {
+            Ok(())
+        };
+        if within_limits.is_ok() && length > UNRESERVED_MAX && buffer.reservation.is_none() {
+            let began = clock::now();
+            let _paused = source
+                .flow_control()
+                .map(|stream| call.connection.pause(stream));
+            buffer.reservation = tokio::select! {
+                biased;
+                reserved = timeout(reservation_timeout, call.cx.buffers.reserve(user, most)) => reserved.ok(),
+                _ = poll_fn(|cx| exchange.responder.poll_reset(cx)) => return Ok(Filled::Left),
+            };
+            start += began.elapsed();
+            if buffer.reservation.is_some() {
+                buffer.bytes.reserve_exact(most - buffer.bytes.len());
+            } else {
+                within_limits = Err(Fault::RateExceeded);
+            }
+        }
+        if limits == Limits::Reject {
+            within_limits?;
+        }
+        source.release(frame.len());
+        // Beyond its capacity, the vector must not double.
+        if within_limits.is_err() {
+            buffer.bytes.reserve_exact(frame.len());
+        }
+        buffer.bytes.extend_from_slice(&frame);
+        within_limits?;
+        window.sent(length, || source.flow_control());
+    };
+    Ok(trailers.map_or(Filled::Left, |trailers| {
+        Filled::Whole(trailers.map(Box::new))
+    }))
 }
 
 enum Filled {

@@ -71,6 +71,8 @@ pub(super) struct Exchange {
     pub(super) up: Option<Flow>,
     /// The response direction, once the response headers have arrived.
     pub(super) down: Option<Flow>,
+    /// The number of attempts that have begun.
+    pub(super) attempts: u32,
     /// The exchange's stream in its tunnel.
     permit: Option<StreamPermit>,
     /// The tunnel of the last attempt.
@@ -126,6 +128,7 @@ impl Exchange {
             body: Some(body),
             up: None,
             down: None,
+            attempts: 0,
             permit: None,
             tunnel: None,
             watch: None,

@@ -11,6 +11,7 @@ use std::sync::Arc;
 impl Exchange {
     /// Without `watched`, the attempt has no effect on its worker's health.
     pub(crate) fn begin_attempt(&mut self, stream: &WorkerStream, watched: Option<Watched>) {
+        self.attempts += 1;
         let tunnel = self.tunnel.insert(Arc::clone(stream.state()));
         self.watch = watched.map(|call| Watch::begin(tunnel.health.clone(), call));
     }

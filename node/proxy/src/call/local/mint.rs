@@ -5,11 +5,13 @@ use crate::auth::session_token::{
     LIFETIME_DEFAULT, LIFETIME_MAX, SUBJECT_MAX, SessionToken, TokenSession,
 };
 use crate::call::acquire::wanted;
-use crate::call::body::buffer::Limits;
+use crate::call::body::buffer::{self, Limits};
 use crate::call::exchange::Exchange;
 use crate::call::select::function_name;
+use crate::call::stop::{CallError, Reason, Stop};
 use crate::call::{Call, SUBJECT_RULE, is_unambiguous_subject, local};
 use crate::session::SessionService;
+use crate::telemetry::access_log::AccessLog;
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use pontoon_net::{clock, random};
@@ -89,97 +91,99 @@ fn invalid(problem: &str) -> Response<Bytes> {
     )
 }
 
-impl<J: SessionService> Call<'_, J> {
-    /// The response to the request; `None` if the client has left.
-    pub(crate) async fn mint(
-        &mut self,
-        exchange: &mut Exchange,
-        caller: &Caller,
-    ) -> Result<Option<Response<Bytes>>, Fault> {
-        let cx = self.cx;
-        let catalog = cx.catalog.state();
-        let Some(key) = caller
-            .key()
-            .filter(|key| catalog.may_mint(*key))
-            .and_then(|key| catalog.key(key))
-        else {
-            self.log.reason = Some("only a key with --may-mint mints session tokens");
-            return Err(Fault::NotAuthorized);
-        };
-        let Some(body) = self
-            .buffer_body(
-                exchange,
-                (caller.tenant, caller.owner),
-                BODY_MAX,
-                Limits::Reject,
-            )
-            .await?
-        else {
-            return Ok(None);
-        };
-        let wanted = match parse(&body) {
-            Ok(wanted) => wanted,
-            Err(problem) => return Ok(Some(invalid(&problem))),
-        };
-        let function = match (&wanted.function, caller.only_function()) {
-            (Some(name), _) => {
-                let find = |catalog: &Catalog| {
-                    let function = function_name::by_name(catalog, caller, name)?;
-                    match (
-                        caller.may_invoke(function),
-                        catalog.may_call(caller.tenant, function),
-                    ) {
-                        (false, _) => Err(Fault::NotAuthorized),
-                        (_, false) => Err(Fault::FunctionNotFound),
-                        _ => Ok(function),
-                    }
-                };
-                self.in_catalog(find).await?
-            }
-            (None, Some(function)) => function,
-            (None, None) => return Ok(Some(invalid(USAGE))),
-        };
-        self.log.function = Some(function);
-        let token = SessionToken {
-            key: Some(key.id),
-            function,
-            function_epoch: cx.catalog.state().function_epoch(function),
-            subject: wanted.subject,
-            expires_unix: (clock::unix_seconds() + wanted.lifetime)
-                .min(key.expires_unix.unwrap_or(u64::MAX)),
-            session: wanted.session,
-        };
-        let text = token.sign(self.token_secret().await?, &key.hash);
-        let base = cx.link_base.as_ref();
-        if let Some(request) = base.and_then(|base| base.certificate_request(&catalog, function)) {
-            // If this fails, the next token repeats it.
-            let replica = std::sync::Arc::clone(&cx.catalog);
-            let write = async move { drop(replica.write(request).await) };
-            pontoon_net::tasks::spawn(
-                pontoon_net::tasks::Kind::Worker,
-                "certificate request",
-                write,
-            );
-        }
-        let url = cx.link_base.as_ref().map(|base| base.url(function, &text));
-        Ok(Some(local::json(
-            StatusCode::OK,
-            &json!({"token": text, "expires_at": token.expires_unix, "url": url}),
-        )))
-    }
+pub(in crate::call) async fn respond<J: SessionService>(
+    call: &Call<'_, J>,
+    exchange: &mut Exchange,
+    caller: &Caller,
+    log: &mut AccessLog,
+) -> Stop {
+    mint(call, exchange, caller, log)
+        .await
+        .map_or_else(|stop| stop, |response| Stop::Respond(Box::new(response)))
+}
 
-    /// The signing secret, which the cluster's first token creates.
-    async fn token_secret(&self) -> Result<(u64, TokenSecret), Fault> {
-        if let Some(secret) = self.cx.catalog.state().token_secret() {
-            return Ok(secret);
+async fn mint<J: SessionService>(
+    call: &Call<'_, J>,
+    exchange: &mut Exchange,
+    caller: &Caller,
+    log: &mut AccessLog,
+) -> Result<Response<Bytes>, Stop> {
+    let cx = call.cx;
+    let catalog = cx.catalog.state();
+    let Some(key) = caller
+        .key()
+        .filter(|key| catalog.may_mint(*key))
+        .and_then(|key| catalog.key(key))
+    else {
+        let reason = Reason::Logged("only a key with --may-mint mints session tokens");
+        return Err(CallError::because(Fault::NotAuthorized, reason).into());
+    };
+    let user = (caller.tenant, caller.owner);
+    let body = buffer::read(call, exchange, user, BODY_MAX, Limits::Reject)
+        .await?
+        .ok_or(Stop::Left)?;
+    let wanted = match parse(&body) {
+        Ok(wanted) => wanted,
+        Err(problem) => return Ok(invalid(&problem)),
+    };
+    let function = match (&wanted.function, caller.only_function()) {
+        (Some(name), _) => {
+            let find = |catalog: &Catalog| {
+                let function = function_name::by_name(catalog, caller, name)?;
+                match (
+                    caller.may_invoke(function),
+                    catalog.may_call(caller.tenant, function),
+                ) {
+                    (false, _) => Err(Fault::NotAuthorized),
+                    (_, false) => Err(Fault::FunctionNotFound),
+                    _ => Ok(function),
+                }
+            };
+            call.cx.in_catalog(find).await?
         }
-        let create = Command::SetTokenSecret {
-            secret: TokenSecret(random::bytes()),
-            rotated_by: None,
-        };
-        let catalog = self.cx.catalog.write(create).await;
-        catalog
-            .and_then(|catalog| catalog.token_secret())
-            .ok_or(Fault::DirectoryUnavailable)
+        (None, Some(function)) => function,
+        (None, None) => return Ok(invalid(USAGE)),
+    };
+    log.function = Some(function);
+    let token = SessionToken {
+        key: Some(key.id),
+        function,
+        function_epoch: cx.catalog.state().function_epoch(function),
+        subject: wanted.subject,
+        expires_unix: (clock::unix_seconds() + wanted.lifetime)
+            .min(key.expires_unix.unwrap_or(u64::MAX)),
+        session: wanted.session,
+    };
+    let text = token.sign(token_secret(call).await?, &key.hash);
+    let base = cx.link_base.as_ref();
+    if let Some(request) = base.and_then(|base| base.certificate_request(&catalog, function)) {
+        // If this fails, the next token repeats it.
+        let replica = std::sync::Arc::clone(&cx.catalog);
+        let write = async move { drop(replica.write(request).await) };
+        pontoon_net::tasks::spawn(
+            pontoon_net::tasks::Kind::Worker,
+            "certificate request",
+            write,
+        );
     }
+    let url = cx.link_base.as_ref().map(|base| base.url(function, &text));
+    Ok(local::json(
+        StatusCode::OK,
+        &json!({"token": text, "expires_at": token.expires_unix, "url": url}),
+    ))
+}
+
+/// The signing secret, which the cluster's first token creates.
+async fn token_secret<J: SessionService>(call: &Call<'_, J>) -> Result<(u64, TokenSecret), Fault> {
+    if let Some(secret) = call.cx.catalog.state().token_secret() {
+        return Ok(secret);
+    }
+    let create = Command::SetTokenSecret {
+        secret: TokenSecret(random::bytes()),
+        rotated_by: None,
+    };
+    let catalog = call.cx.catalog.write(create).await;
+    catalog
+        .and_then(|catalog| catalog.token_secret())
+        .ok_or(Fault::DirectoryUnavailable)
 }

@@ -4,6 +4,7 @@
 //! Health reports only whether this node accepts traffic. It never fails because another system is down, or load balancers
 //! would remove all nodes at the same time.
 
+pub(super) mod function_health;
 pub(super) mod install;
 
 pub(super) mod mint;

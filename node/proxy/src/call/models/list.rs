@@ -1,19 +1,47 @@
-//! Responds to `GET /v1/models` from the catalog (C-API-4, C-MOD-2).
+//! Lists the models that a caller can call: for `GET /v1/models` (C-API-4, C-MOD-2), and for the error about an unknown one.
 
-use super::resolve as listed;
-use super::resolve::Entry;
+use super::resolve::{callable, claimants, versions};
 use crate::auth::identity::Caller;
-use crate::call::local;
 use crate::call::select::function_name;
+use crate::call::stop::{CallError, Stop};
+use crate::call::{Call, local};
+use crate::session::SessionService;
 use bytes::Bytes;
 use http::{Response, StatusCode, request};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::FunctionId;
-use pontoon_raft::catalog::{Catalog, base_name};
+use pontoon_raft::catalog::command::Function;
+use pontoon_raft::catalog::{Catalog, Claim, Models, base_name};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
-/// Lists the models of one function or of all, or describes one if `id` is set.
-pub(crate) fn models(
+/// The maximum number of names in an error message. The rest are only counted.
+const NAMED_MAX: usize = 50;
+
+/// A name that a caller can use as `model`.
+#[derive(Clone, Copy)]
+struct Entry<'a> {
+    name: &'a str,
+    function: &'a Function,
+    /// The worker's JSON object, if a worker has listed it.
+    listed: Option<&'a str>,
+}
+
+/// Responds with the models of one function or of all, or describes one if `id` is set.
+pub(in crate::call) async fn respond<J: SessionService>(
+    call: &Call<'_, J>,
+    caller: &Caller,
+    of: Option<FunctionId>,
+    id: Option<&str>,
+) -> Stop {
+    let list = call
+        .cx
+        .in_catalog(|catalog| models(catalog, caller, of, id, call.parts));
+    list.await
+        .map_or_else(Stop::from, |response| Stop::Respond(Box::new(response)))
+}
+
+fn models(
     catalog: &Catalog,
     caller: &Caller,
     of: Option<FunctionId>,
@@ -21,7 +49,7 @@ pub(crate) fn models(
     request: &request::Parts,
 ) -> Result<Response<Bytes>, Fault> {
     let is_anthropic = request.headers.contains_key("anthropic-version");
-    let entries = listed::entries(catalog, caller, of);
+    let entries = entries(catalog, caller, of);
     if let Some(id) = id {
         let name = percent_encoding::percent_decode_str(id).decode_utf8();
         let name = name.map_err(|_| Fault::FunctionNotFound)?;
@@ -76,4 +104,106 @@ fn describe(catalog: &Catalog, entry: Entry<'_>, is_anthropic: bool) -> Value {
         }
     }
     model
+}
+
+/// The models that a caller can call, by name: those of one function, or of all.
+fn entries<'a>(catalog: &'a Catalog, caller: &'a Caller, of: Option<FunctionId>) -> Vec<Entry<'a>> {
+    // By base name: the entry of the best claim, and whether another function has the same claim.
+    let mut listed: BTreeMap<&str, ((bool, Claim), Entry<'_>, bool)> = BTreeMap::new();
+    let mut entries = BTreeMap::new();
+    let resolves =
+        |name, id| function_name::by_model(catalog, caller, name).map(|found| found == Ok(id));
+    for function in callable(catalog, caller).filter(|one| of.is_none_or(|id| one.id == id)) {
+        let entry = |name, listed| Entry {
+            name,
+            function,
+            listed,
+        };
+        // Without a list, the function's names are the only ones known to work.
+        let has_no_list = |models: &Models| {
+            models.only().is_empty() && models.is_incomplete() && models.entries().next().is_none()
+        };
+        if versions(catalog, function.id).any(|models| models.is_none_or(has_no_list)) {
+            let names = catalog.aliases(function.id).iter().chain([&function.name]);
+            let names = names.filter(|name| resolves(name, function.id) == Some(true));
+            entries.extend(names.map(|name| (name.as_str(), entry(name, None))));
+        }
+        for models in versions(catalog, function.id).flatten() {
+            let reported = models.entries().map(|one| entry(&one.id, Some(&one.entry)));
+            let declared = models.only().iter().map(|name| entry(name, None));
+            for new in reported.chain(declared) {
+                let rank = (
+                    function.tenant != caller.tenant,
+                    models.claim(new.name).unwrap_or(Claim::Possible),
+                );
+                let best = listed
+                    .entry(base_name(new.name))
+                    .or_insert((rank, new, false));
+                if rank < best.0 {
+                    *best = (rank, new, false);
+                } else if rank == best.0 {
+                    best.2 |= best.1.function.id != function.id;
+                }
+            }
+        }
+    }
+    for (_, entry, is_ambiguous) in listed.into_values() {
+        let is_own = |function: &Function| function.tenant == caller.tenant;
+        let is_ambiguous = is_ambiguous
+            || !is_own(entry.function)
+                && claimants(catalog, caller, entry.name)
+                    .into_iter()
+                    .any(is_own);
+        if of.is_some() || resolves(entry.name, entry.function.id).unwrap_or(!is_ambiguous) {
+            entries.insert(entry.name, entry);
+        }
+    }
+    entries.into_values().collect()
+}
+
+/// The error for an unknown model. `of` is the function, if the request has one.
+pub(super) fn not_found(
+    catalog: &Catalog,
+    caller: &Caller,
+    of: Option<FunctionId>,
+    model: &str,
+) -> CallError {
+    let fault = Fault::FunctionNotFound;
+    explain(catalog, caller, of, model)
+        .map_or(fault.into(), |detail| CallError::with_detail(fault, detail))
+}
+
+/// The reason why a model was not found, if `--models` is in use.
+fn explain(
+    catalog: &Catalog,
+    caller: &Caller,
+    of: Option<FunctionId>,
+    model: &str,
+) -> Option<String> {
+    callable(catalog, caller)
+        .filter(|one| of.is_none_or(|id| one.id == id))
+        .find(|one| versions(catalog, one.id).flatten().next().is_some())?;
+    let claimants = claimants(catalog, caller, model);
+    if of.is_none() && claimants.len() > 1 {
+        let names = enumerate(claimants.iter().map(|function| function.name.as_str()));
+        return Some(format!(
+            "the model {model:?} may belong to the functions {names}; name one in the function-id header"
+        ));
+    }
+    let entries = entries(catalog, caller, of);
+    Some(if entries.is_empty() {
+        format!("there is no model {model:?}, and no worker lists any")
+    } else {
+        let names = enumerate(entries.iter().map(|entry| entry.name));
+        format!("there is no model {model:?}; the models are {names}")
+    })
+}
+
+fn enumerate<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
+    let rest = names.len().saturating_sub(NAMED_MAX);
+    let names = names.take(NAMED_MAX).collect::<Vec<_>>().join(", ");
+    match rest {
+        0 => names,
+        rest => format!("{names} and {rest} more"),
+    }
 }

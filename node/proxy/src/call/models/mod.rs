@@ -1,7 +1,285 @@
-//! Narrows a call to the workers that have its model or object.
+//! Narrows a call to the versions and workers that have its model (C-MOD) or its stored object (C-OBJ).
+//!
+//! The [`plan`] decides how. [`resolve`] gives a name its meaning in the catalog, and for anything newer the node has to [`ask`] the
+//! workers, whose responses stay in its [`memory`]. The same parts find a function [`by_content`], and [`list`] the models.
 
-pub(crate) mod holder;
-pub(crate) mod list;
-pub(crate) mod narrow;
-pub(crate) mod resolve;
-pub(crate) mod survey;
+mod ask;
+pub(super) mod by_content;
+pub(super) mod list;
+pub(super) mod memory;
+mod plan;
+pub(super) mod resolve;
+
+use super::authenticate::Identity;
+use super::body::buffer::Limits;
+use super::body::{self, Body};
+use super::select::admit::Terms;
+use super::select::selection::Selection;
+use super::stop::{CallError, Stop};
+use super::{Call, local};
+use crate::admission::Eligible;
+use crate::llm::table::{Class, List, ModelChange};
+use crate::session::SessionService;
+use ask::Pool;
+use http::{Method, StatusCode};
+use memory::Holder;
+use plan::{Facts, Mode, Plan, Uses};
+use pontoon_proto::fault::Fault;
+use pontoon_proto::head::Dialect;
+use pontoon_proto::id::WorkerId;
+use pontoon_raft::catalog::command::Version;
+use std::sync::Arc;
+
+const COMPRESSED_FOR_LIST: &str =
+    "the body is compressed, and this function allows only some models; send it uncompressed";
+
+const NEEDS_MODEL: &str =
+    "this function allows only some models, so the request must name one and no other";
+
+/// The workers that can serve a call.
+pub(super) struct Narrowed {
+    pub(super) versions: Arc<[Arc<Version>]>,
+    pub(super) eligible: Eligible,
+    /// Its model, as the workers list it.
+    pub(super) model: Option<Arc<str>>,
+}
+
+impl Narrowed {
+    fn any(terms: &Terms) -> Self {
+        Self {
+            versions: terms.versions.clone(),
+            eligible: Eligible::All,
+            model: None,
+        }
+    }
+
+    /// Only these workers, if they are of one of the versions.
+    fn held_by(mut self, holder: Option<Holder>) -> Self {
+        if let Some(holder) = holder
+            && let Some(version) = self.versions.iter().find(|one| one.id == holder.version)
+        {
+            self.versions = Arc::new([version.clone()]);
+            self.eligible = Eligible::Only(holder.workers);
+        }
+        self
+    }
+}
+
+/// The limits within which the body must be read before [`narrow`], if it is needed.
+pub(super) fn needs_body<J: SessionService>(
+    call: &Call<'_, J>,
+    selection: &Selection,
+    body: &Body,
+) -> Option<Limits> {
+    plan::needs_body(facts(call, &selection.terms, body)?, || {
+        has_choice(call, selection, &selection.terms.versions)
+    })
+}
+
+pub(super) async fn narrow<J: SessionService>(
+    call: &Call<'_, J>,
+    identity: &Identity,
+    selection: &Selection,
+    body: &Body,
+) -> Result<Narrowed, Stop> {
+    let narrower = Narrower {
+        call,
+        identity,
+        selection,
+    };
+    let mut narrowed = Narrowed::any(&selection.terms);
+    // The lookups are boxed, because most calls don't need their memory.
+    if let Some(facts) = facts(call, &selection.terms, body) {
+        if let Some(Class::List(list @ (List::Installed | List::Loaded))) = call.route.class()
+            && call.parts.method == Method::GET
+            && !facts.has_body
+            && !facts.is_upgrade
+        {
+            Box::pin(narrower.merge_lists(list == List::Loaded)).await?;
+        }
+        match plan::plan(facts) {
+            Plan::Any => {}
+            Plan::ByModel(uses) => narrowed = narrower.by_model(&uses).await?,
+            Plan::Installed(model) => {
+                narrowed = narrowed.held_by(
+                    Box::pin(narrower.pool(&selection.terms.versions).listing(&model)).await?,
+                )
+            }
+            Plan::ListModels(id) => {
+                return Err(Box::pin(list::respond(
+                    call,
+                    &identity.caller,
+                    Some(selection.terms.function.id),
+                    id,
+                ))
+                .await);
+            }
+        }
+        if facts.is_plain
+            && let Some(path) = call.route.object(body.fields())
+        {
+            narrowed = Box::pin(narrower.by_object(narrowed, &path)).await?;
+        }
+    }
+    match selection.chosen {
+        Some(worker) => Ok(Box::pin(narrower.to_chosen(narrowed, worker)).await?),
+        None => Ok(narrowed),
+    }
+}
+
+/// `None` for a call that knows nothing of LLMs.
+fn facts<'a, J: SessionService>(
+    call: &Call<'a, J>,
+    terms: &Terms,
+    body: &'a Body,
+) -> Option<Facts<'a>> {
+    if call.is_probe || !terms.interfaces.any_openai() {
+        return None;
+    }
+    let catalog = call.cx.catalog.state();
+    let modes = terms
+        .versions
+        .iter()
+        .map(|one| match catalog.models(one.id) {
+            None => Mode::NoModels,
+            Some(models) if models.only().is_empty() => Mode::Auto,
+            Some(_) => Mode::Declared,
+        });
+    let (mode, has_all_lists) = modes.fold((Mode::NoModels, true), |(most, all), mode| {
+        (most.max(mode), all && mode != Mode::NoModels)
+    });
+    Some(Facts {
+        request: call.parts,
+        route: call.route,
+        is_plain: call.head.dialect == Dialect::Plain,
+        is_upgrade: call.upgrade().is_some(),
+        has_body: body.exists,
+        fields: body.fields(),
+        mode,
+        has_all_lists,
+    })
+}
+
+/// Whether several workers with `--api openai` could take the call.
+fn has_choice<J: SessionService>(
+    call: &Call<'_, J>,
+    selection: &Selection,
+    versions: &[Arc<Version>],
+) -> bool {
+    let balancer = &call.cx.balancer;
+    let workers = versions
+        .iter()
+        .filter(|one| selection.terms.interfaces.is_openai(one.id));
+    selection.chosen.is_none()
+        && !matches!(versions, [only] if !balancer.has_several_workers(only.id))
+        && workers
+            .map(|one| balancer.workers(one.id).len())
+            .sum::<usize>()
+            > 1
+}
+
+/// Carries a plan out.
+struct Narrower<'a, J: SessionService> {
+    call: &'a Call<'a, J>,
+    identity: &'a Identity,
+    selection: &'a Selection,
+}
+
+impl<'a, J: SessionService> Narrower<'a, J> {
+    fn pool(&self, versions: &Arc<[Arc<Version>]>) -> Pool<'a, J> {
+        let terms = Terms {
+            versions: versions.clone(),
+            ..self.selection.terms.clone()
+        };
+        Pool {
+            call: self.call,
+            identity: self.identity,
+            candidates: ask::candidates(self.call, &terms, self.selection.chosen),
+        }
+    }
+
+    /// Responds with the lists of all workers, if there are several and any has one (C-MOD-7).
+    async fn merge_lists(&self, has_copies: bool) -> Result<(), Stop> {
+        let pool = self.pool(&self.selection.terms.versions);
+        if pool.candidates.len() > 1
+            && let Some(list) = pool.merged_list(has_copies).await?
+        {
+            let response = local::with_body(StatusCode::OK, "application/json", list.into());
+            return Err(Stop::Respond(Box::new(response)));
+        }
+        Ok(())
+    }
+
+    async fn by_model(&self, uses: &Uses) -> Result<Narrowed, CallError> {
+        let cx = self.call.cx;
+        let caller = &self.identity.caller;
+        let terms = &self.selection.terms;
+        let resolved =
+            cx.in_catalog(|catalog| resolve::workers(catalog, caller, &terms.versions, uses));
+        match (resolved.await, uses) {
+            (Ok(resolve::Resolved { versions, model }), _) => {
+                let eligible = model.clone().map_or(Eligible::All, Eligible::WithModel);
+                Ok(Narrowed {
+                    versions,
+                    eligible,
+                    model,
+                })
+            }
+            (Err(Fault::FunctionNotFound), Uses::Model(model)) => {
+                match Box::pin(self.pool(&terms.versions).listing(model)).await? {
+                    None => Err(list::not_found(
+                        &cx.catalog.state(),
+                        caller,
+                        Some(terms.function.id),
+                        model,
+                    )),
+                    holder => Ok(Narrowed::any(terms).held_by(holder)),
+                }
+            }
+            (Err(fault @ Fault::NoModel), _) if body::is_compressed(self.call.parts) => {
+                Err(CallError::with_detail(fault, COMPRESSED_FOR_LIST))
+            }
+            (Err(fault @ Fault::NoModel), _) => Err(CallError::with_detail(fault, NEEDS_MODEL)),
+            (Err(fault), _) => Err(fault.into()),
+        }
+    }
+
+    /// Narrows to those workers of an object that may have the call's model. Some servers would run their own model instead.
+    async fn by_object(&self, narrowed: Narrowed, path: &str) -> Result<Narrowed, Fault> {
+        let mut holder = self.selection.holder.clone();
+        if holder.is_none() && has_choice(self.call, self.selection, &narrowed.versions) {
+            holder = self.pool(&narrowed.versions).holder(path).await?;
+        }
+        let catalog = self.call.cx.catalog.state();
+        if let (Some(holder), Eligible::WithModel(name)) = (&mut holder, &narrowed.eligible)
+            && let Some(models) = catalog.models(holder.version)
+        {
+            let workers = holder.workers.iter().copied();
+            holder.workers = workers
+                .filter(|worker| models.worker_has(*worker, name) != Some(false))
+                .collect();
+        }
+        Ok(narrowed.held_by(holder.filter(|holder| !holder.workers.is_empty())))
+    }
+
+    /// Narrows a call to its chosen worker, which must have the call's model.
+    async fn to_chosen(
+        &self,
+        mut narrowed: Narrowed,
+        worker: WorkerId,
+    ) -> Result<Narrowed, CallError> {
+        let catalog = self.call.cx.catalog.state();
+        let models = catalog.models(narrowed.versions[0].id);
+        // The catalog may not have the latest pull yet.
+        if let Eligible::WithModel(name) = &narrowed.eligible
+            && models.is_some_and(|models| models.worker_has(worker, name) == Some(false))
+            && self.call.route.class() != Some(Class::ChangeModel(ModelChange::Pull))
+            && self.pool(&narrowed.versions).listing(name).await?.is_none()
+        {
+            let detail = "the worker in x-pontoon-worker does not list this model";
+            return Err(CallError::with_detail(Fault::FunctionNotFound, detail));
+        }
+        narrowed.eligible = Eligible::Exactly(worker);
+        Ok(narrowed)
+    }
+}

@@ -1,29 +1,18 @@
-//! Resolves the `model` of an OpenAI request to a function, by function names, aliases and the model lists that workers report.
-//! Also builds the entries of `GET /v1/models` (C-MOD). Pure.
+//! Resolves the name of a model for a caller (C-MOD). [`function`] finds its function, and [`workers`] the versions and workers there.
+//! Pure.
 
+use super::plan::Uses;
 use crate::auth::identity::Caller;
 use crate::call::select::function_name;
+use crate::llm::lists;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{FunctionId, TenantId};
 use pontoon_raft::catalog::command::{Api, Function, Version, VersionState};
 use pontoon_raft::catalog::{Catalog, Claim, Models, base_name};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The maximum number of names in an error message. The rest are only counted.
-const NAMED_MAX: usize = 50;
-
-/// A name that a caller can use as `model`.
-#[derive(Clone, Copy)]
-pub(crate) struct Entry<'a> {
-    pub(crate) name: &'a str,
-    pub(crate) function: &'a Function,
-    /// The worker's JSON object, if a worker has listed it.
-    pub(crate) listed: Option<&'a str>,
-}
-
 /// The models of each version with `--api openai` that takes calls.
-fn versions<'a>(
+pub(super) fn versions<'a>(
     catalog: &'a Catalog,
     function: FunctionId,
 ) -> impl Iterator<Item = Option<&'a Models>> + use<'a> {
@@ -41,7 +30,7 @@ fn versions<'a>(
 }
 
 /// Whether a version has never had a worker, while a sibling has. It then doesn't count as having every model.
-pub(crate) fn is_unstarted<'a>(models: &Models, mut all: impl Iterator<Item = &'a Models>) -> bool {
+fn is_unstarted<'a>(models: &Models, mut all: impl Iterator<Item = &'a Models>) -> bool {
     models.only().is_empty() && !models.is_started() && all.any(Models::is_started)
 }
 
@@ -57,7 +46,7 @@ pub(crate) fn only_auto(catalog: &Catalog, caller: &Caller) -> Option<FunctionId
 }
 
 /// The functions that a caller may call: those of its own tenant first.
-fn callable<'a>(
+pub(super) fn callable<'a>(
     catalog: &'a Catalog,
     caller: &'a Caller,
 ) -> impl Iterator<Item = &'a Arc<Function>> {
@@ -87,7 +76,11 @@ pub(crate) fn known_name(
 
 /// The functions with the best [`Claim`] to a model. The caller's own come first, so a worker's list never takes calls from its
 /// guests' functions. A shared function must name the model.
-fn claimants<'a>(catalog: &'a Catalog, caller: &'a Caller, model: &str) -> Vec<&'a Function> {
+pub(super) fn claimants<'a>(
+    catalog: &'a Catalog,
+    caller: &'a Caller,
+    model: &str,
+) -> Vec<&'a Function> {
     let rank = |function: &Function| {
         let is_shared = function.tenant != caller.tenant;
         let claims = versions(catalog, function.id)
@@ -126,7 +119,7 @@ pub(crate) fn is_claimed(catalog: &Catalog, caller: &Caller, model: &str) -> boo
 
 /// The function of a model. Names and aliases win over the lists of workers. `answered` returns the function that has served it
 /// before with an unknown list, which a worker of another one can't take it from.
-pub(crate) fn function_of(
+pub(super) fn function(
     catalog: &Catalog,
     caller: &Caller,
     model: &str,
@@ -165,23 +158,14 @@ pub(crate) fn function_of(
 }
 
 /// The listed model that has this name among its `aliases`, or else in another letter case. Only for `--models auto`.
-pub(crate) fn other_name<'a>(all: impl Iterator<Item = &'a Models>, name: &str) -> Option<&'a str> {
-    #[derive(serde::Deserialize)]
-    struct Aliases {
-        aliases: Vec<String>,
-    }
-    let quoted = serde_json::to_string(name).ok()?;
+fn other_name<'a>(all: impl Iterator<Item = &'a Models>, name: &str) -> Option<&'a str> {
+    let has_alias = lists::has_alias(name);
     let mut other_case = None;
     for model in all
         .filter(|models| models.only().is_empty())
         .flat_map(Models::entries)
     {
-        let aliases = || {
-            serde_json::from_str::<Aliases>(&model.entry)
-                .into_iter()
-                .flat_map(|entry| entry.aliases)
-        };
-        if model.entry.contains(&quoted) && aliases().any(|alias| alias == name) {
+        if has_alias(&model.entry) {
             return Some(&model.id);
         }
         if base_name(&model.id).eq_ignore_ascii_case(base_name(name)) {
@@ -191,96 +175,70 @@ pub(crate) fn other_name<'a>(all: impl Iterator<Item = &'a Models>, name: &str) 
     other_case
 }
 
-/// The models that a caller can call, by name: those of one function, or of all.
-pub(crate) fn entries<'a>(
-    catalog: &'a Catalog,
-    caller: &'a Caller,
-    of: Option<FunctionId>,
-) -> Vec<Entry<'a>> {
-    // By base name: the entry of the best claim, and whether another function has the same claim.
-    let mut listed: BTreeMap<&str, ((bool, Claim), Entry<'_>, bool)> = BTreeMap::new();
-    let mut entries = BTreeMap::new();
-    let resolves =
-        |name, id| function_name::by_model(catalog, caller, name).map(|found| found == Ok(id));
-    for function in callable(catalog, caller).filter(|one| of.is_none_or(|id| one.id == id)) {
-        let entry = |name, listed| Entry {
-            name,
-            function,
-            listed,
-        };
-        // Without a list, the function's names are the only ones known to work.
-        let has_no_list = |models: &Models| {
-            models.only().is_empty() && models.is_incomplete() && models.entries().next().is_none()
-        };
-        if versions(catalog, function.id).any(|models| models.is_none_or(has_no_list)) {
-            let names = catalog.aliases(function.id).iter().chain([&function.name]);
-            let names = names.filter(|name| resolves(name, function.id) == Some(true));
-            entries.extend(names.map(|name| (name.as_str(), entry(name, None))));
-        }
-        for models in versions(catalog, function.id).flatten() {
-            let reported = models.entries().map(|one| entry(&one.id, Some(&one.entry)));
-            let declared = models.only().iter().map(|name| entry(name, None));
-            for new in reported.chain(declared) {
-                let rank = (
-                    function.tenant != caller.tenant,
-                    models.claim(new.name).unwrap_or(Claim::Possible),
-                );
-                let best = listed
-                    .entry(base_name(new.name))
-                    .or_insert((rank, new, false));
-                if rank < best.0 {
-                    *best = (rank, new, false);
-                } else if rank == best.0 {
-                    best.2 |= best.1.function.id != function.id;
-                }
-            }
-        }
-    }
-    for (_, entry, is_ambiguous) in listed.into_values() {
-        let is_own = |function: &Function| function.tenant == caller.tenant;
-        let is_ambiguous = is_ambiguous
-            || !is_own(entry.function)
-                && claimants(catalog, caller, entry.name)
-                    .into_iter()
-                    .any(is_own);
-        if of.is_some() || resolves(entry.name, entry.function.id).unwrap_or(!is_ambiguous) {
-            entries.insert(entry.name, entry);
-        }
-    }
-    entries.into_values().collect()
+/// The destination of a call within its function.
+pub(super) struct Resolved {
+    pub(super) versions: Arc<[Arc<Version>]>,
+    /// The call goes to the workers with this model, as they list it. Without one, it may go to any.
+    pub(super) model: Option<Arc<str>>,
 }
 
-/// The reason why a model was not found, if `--models` is in use. `of` is the function, if the request has one.
-pub(crate) fn explain(
+/// Narrows the versions of a function to those that can serve a call.
+///
+/// # Errors
+///
+/// `FunctionNotFound` if none has its model, and `NoModel` if all need to know the model.
+pub(super) fn workers(
     catalog: &Catalog,
     caller: &Caller,
-    of: Option<FunctionId>,
-    model: &str,
-) -> Option<String> {
-    callable(catalog, caller)
-        .filter(|one| of.is_none_or(|id| one.id == id))
-        .find(|one| versions(catalog, one.id).flatten().next().is_some())?;
-    let claimants = claimants(catalog, caller, model);
-    if of.is_none() && claimants.len() > 1 {
-        let names = enumerate(claimants.iter().map(|function| function.name.as_str()));
-        return Some(format!(
-            "the model {model:?} may belong to the functions {names}; name one in the function-id header"
-        ));
+    versions: &[Arc<Version>],
+    uses: &Uses,
+) -> Result<Resolved, Fault> {
+    let models_of = |one: &Arc<Version>| catalog.models(one.id).map(AsRef::as_ref);
+    let all = || versions.iter().filter_map(models_of);
+    let is_auto = |models: &Models| models.only().is_empty();
+    let fitting = |fits: &dyn Fn(&Models) -> bool| {
+        let is_usable = |models| fits(models) && !is_unstarted(models, all());
+        Vec::from_iter(
+            versions
+                .iter()
+                .filter(|one| models_of(one).is_none_or(is_usable))
+                .cloned(),
+        )
+    };
+    let (mut found, model, fault) = match uses {
+        Uses::Nothing => (fitting(&|_| true), None, Fault::NoModel),
+        Uses::Unknown => (fitting(&is_auto), None, Fault::NoModel),
+        Uses::Model(name) => {
+            let claiming = fitting(&|models| models.claim(name).is_some());
+            let is_own_name = || {
+                function_name::by_model(catalog, caller, name)
+                    == versions.first().map(|one| Ok(one.function))
+            };
+            // The worker gets the name that the client has sent, so only `auto` has other names (C-MOD-6).
+            if !claiming.is_empty() {
+                (claiming, Some(name.clone()), Fault::FunctionNotFound)
+            } else if let Some(listed) = other_name(all(), name) {
+                let claiming = fitting(&|models| is_auto(models) && models.claim(listed).is_some());
+                (claiming, Some(listed.into()), Fault::FunctionNotFound)
+            } else if all().any(is_auto) && is_own_name() {
+                (fitting(&is_auto), None, Fault::NoModel)
+            } else {
+                return Err(Fault::FunctionNotFound);
+            }
+        }
+    };
+    // Weights must not draw a version whose workers lack the model, while those of another have it.
+    let is_served = |one: &Arc<Version>| match (&model, models_of(one)) {
+        (Some(name), Some(models)) => models.find(name).is_some() || models.is_incomplete(),
+        _ => true,
+    };
+    if found.len() > 1 && found.iter().any(is_served) {
+        found.retain(is_served);
     }
-    let entries = entries(catalog, caller, of);
-    Some(if entries.is_empty() {
-        format!("there is no model {model:?}, and no worker lists any")
-    } else {
-        let names = enumerate(entries.iter().map(|entry| entry.name));
-        format!("there is no model {model:?}; the models are {names}")
-    })
-}
-
-fn enumerate<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
-    let rest = names.len().saturating_sub(NAMED_MAX);
-    let names = names.take(NAMED_MAX).collect::<Vec<_>>().join(", ");
-    match rest {
-        0 => names,
-        rest => format!("{names} and {rest} more"),
-    }
+    (!found.is_empty())
+        .then(|| Resolved {
+            versions: found.into(),
+            model,
+        })
+        .ok_or(fault)
 }

@@ -14,8 +14,6 @@ struct Known {
     by_version: Vec<(VersionId, Arc<Interface>)>,
     /// Every version has one.
     is_complete: bool,
-    /// A version has `--models`.
-    has_models: bool,
 }
 
 impl Interfaces {
@@ -29,13 +27,8 @@ impl Interfaces {
             Arc::new(Known {
                 by_version,
                 is_complete,
-                has_models: versions.iter().any(|one| catalog.models(one.id).is_some()),
             })
         }))
-    }
-
-    pub(crate) fn has_models(&self) -> bool {
-        self.0.as_ref().is_some_and(|known| known.has_models)
     }
 
     pub(crate) fn any_openai(&self) -> bool {

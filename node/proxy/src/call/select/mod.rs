@@ -1,10 +1,295 @@
-//! Selects the function of a call.
+//! Selects the function of a call, and checks that the caller may send this request to it.
+//!
+//! [`function`] finds out how the call names it: by an id, a [`function_name`], its [`host`] or its content. [`allow`] applies the
+//! rules of a key, and [`admit`] computes the call's terms. An owner may have [`chosen`] a worker.
 
-pub(crate) mod admit;
-pub(crate) mod allow;
-pub(crate) mod browser;
-pub(crate) mod chosen;
-pub(crate) mod function;
-pub(crate) mod function_name;
-pub(crate) mod host;
-pub(crate) mod interface;
+pub(super) mod admit;
+mod allow;
+pub(super) mod browser;
+pub(super) mod chosen;
+pub(super) mod function;
+pub(super) mod function_name;
+pub(super) mod host;
+pub(super) mod interface;
+pub(super) mod selection;
+
+use super::Call;
+use super::acquire::inactive;
+use super::authenticate::{Identity, identify};
+use super::body::Body;
+use super::body::buffer::Limits;
+use super::cached_auth::{CachedAuth, Target};
+use super::models::{self, by_content, list};
+use super::progress::Progress;
+use super::stop::{CallError, Reason, Stop};
+use crate::auth::identity::Caller;
+use crate::session::SessionService;
+use admit::Terms;
+use function::Destination;
+use pontoon_net::clock;
+use pontoon_proto::fault::Fault;
+use pontoon_proto::head::{Head, Wanted};
+use pontoon_proto::id::{FunctionId, VersionId};
+use pontoon_raft::catalog::Catalog;
+use selection::Selection;
+use std::sync::Arc;
+
+pub(super) enum Selected {
+    Function(Selection),
+    /// The function or the worker depends on the request's body, which is not read yet.
+    NeedsBody(Limits),
+    /// The node mints a session token.
+    Mint,
+}
+
+/// The versions that a call may get.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Versions {
+    /// Also an inactive one, if the call's session is there.
+    Any,
+    Active,
+}
+
+pub(super) async fn select<J: SessionService>(
+    call: &Call<'_, J>,
+    identity: &Identity,
+    body: &Body,
+    versions: Versions,
+    progress: &mut Progress<'_>,
+) -> Result<Selected, Stop> {
+    let caller = &identity.caller;
+    let head = &call.head;
+    let mut selection = match authorize(call, identity, body, progress).await? {
+        Selected::Function(selection) => selection,
+        other => return Ok(other),
+    };
+    let terms = &mut selection.terms;
+    if versions == Versions::Any
+        && let Some(of_session) = inactive::terms_of_session(call, caller, terms)
+    {
+        *terms = of_session;
+    } else if !terms.is_active() && !matches!(head.session, Wanted::Named(_)) {
+        // This replica may not know an active version yet (H-7).
+        let version = head.version?;
+        let function = terms.function.id;
+        let admit = |catalog: &Catalog| {
+            admit::admit(
+                catalog,
+                caller,
+                function,
+                version,
+                selection.is_by_content,
+                head,
+            )
+        };
+        *terms = Box::pin(call.cx.in_catalog(admit)).await?;
+    }
+    progress.use_json_errors_if(terms.interfaces.all(interface::is_openai));
+    call.registration
+        .set_caller(caller, Some(terms.function.id));
+    check_target(call, caller, terms).await?;
+    if head.chooses_worker {
+        let (version, worker) = chosen::find(call, caller, terms)?;
+        terms.versions = Arc::new([version]);
+        selection.chosen = Some(worker);
+    }
+    Ok(match models::needs_body(call, &selection, body) {
+        Some(limits) => Selected::NeedsBody(limits),
+        None => Selected::Function(selection),
+    })
+}
+
+/// Finds the function and its terms, from the connection's cache if possible.
+pub(super) async fn authorize<J: SessionService>(
+    call: &Call<'_, J>,
+    identity: &Identity,
+    body: &Body,
+    progress: &mut Progress<'_>,
+) -> Result<Selected, Stop> {
+    let caller = &identity.caller;
+    let head = &call.head;
+    let catalog = call.cx.catalog.state();
+    let cached = identity
+        .cached
+        .as_ref()
+        .filter(|cached| cached.is_by(&catalog));
+    if cached.is_none() && catalog.suspended(caller.tenant) {
+        return Err(Fault::TenantSuspended.into());
+    }
+    let destination = function::destination(call.parts, head, call.route, caller, &catalog);
+    // A minted token inherits the rules of its key.
+    if destination == Ok(Destination::Mint) {
+        return Ok(Selected::Mint);
+    }
+    if let Some(rules @ [_, ..]) = caller.billed_key().map(|key| catalog.allowed(key)) {
+        allow::check(rules, call.parts, head.absorb)
+            .map_err(|reason| CallError::because(Fault::NotAuthorized, Reason::Public(reason)))?;
+    }
+    let destination = destination?;
+    let is_by_content = destination == Destination::Content;
+    if is_by_content && body.fields().is_none() {
+        return Ok(Selected::NeedsBody(Limits::Reject));
+    }
+    progress.use_json_errors_if(is_by_content && body.model().is_some());
+    let target = Target::of(destination, body.model().map(AsRef::as_ref));
+    if let Some(terms) = cached
+        .zip(target)
+        .and_then(|(cached, target)| cached.terms(head, target))
+    {
+        progress.log.function = Some(terms.function.id);
+        return Ok(Selected::Function(Selection {
+            terms,
+            is_by_content,
+            holder: None,
+            chosen: None,
+        }));
+    }
+    // Boxed, because most calls are cached.
+    let selection = Box::pin(look_up(call, identity, destination, body, progress)).await?;
+    // A valid entry is not replaced: if different calls alternate, the first kind stays fast and the others avoid the cost of
+    // caching.
+    if !call
+        .connection
+        .cached_auth()
+        .is_some_and(|cached| cached.is_by(&catalog))
+    {
+        let entry = |target| {
+            CachedAuth::of(
+                head,
+                target,
+                &selection.terms,
+                &catalog,
+                clock::unix_seconds(),
+            )
+        };
+        call.connection.cache_auth(target.and_then(entry));
+    }
+    Ok(Selected::Function(selection))
+}
+
+async fn look_up<J: SessionService>(
+    call: &Call<'_, J>,
+    identity: &Identity,
+    destination: Destination<'_>,
+    body: &Body,
+    progress: &mut Progress<'_>,
+) -> Result<Selection, Stop> {
+    let cx = call.cx;
+    let caller = &identity.caller;
+    let (function, holder) = match destination {
+        Destination::Id(id) => (id, None),
+        Destination::Name(name) => (
+            cx.in_catalog(|catalog| function_name::by_name(catalog, caller, name))
+                .await?,
+            None,
+        ),
+        Destination::Host(label) => (
+            cx.in_catalog(|catalog| function_name::by_host(catalog, caller, label))
+                .await?,
+            None,
+        ),
+        Destination::Content => by_content::function(call, identity, body).await?,
+        Destination::Models(id) => {
+            return Err(list::respond(call, caller, caller.only_function(), id).await);
+        }
+        Destination::Mint => return Err(Fault::Internal.into()),
+    };
+    progress.log.function = Some(function);
+    let is_by_content = destination == Destination::Content;
+    let version = call.head.version?;
+    let admit = |catalog: &Catalog| {
+        admit::admit_to_sessions(
+            catalog,
+            caller,
+            function,
+            version,
+            is_by_content,
+            &call.head,
+        )
+    };
+    let terms = cx.in_catalog(admit).await?;
+    Ok(Selection {
+        terms,
+        is_by_content,
+        holder,
+        chosen: None,
+    })
+}
+
+/// The terms for a session on a version that the call's own terms lack.
+pub(super) async fn for_version<J: SessionService>(
+    call: &Call<'_, J>,
+    caller: &Caller,
+    known: &Terms,
+    is_by_content: bool,
+    version: VersionId,
+) -> Result<Terms, Stop> {
+    let function = known.function.id;
+    let admit = |catalog: &Catalog| {
+        admit::admit_to_sessions(
+            catalog,
+            caller,
+            function,
+            Some(version),
+            is_by_content,
+            &call.head,
+        )
+    };
+    let terms = call.cx.in_catalog(admit).await?;
+    check_target(call, caller, &terms).await?;
+    Ok(terms)
+}
+
+/// Applies the rules that depend on the request's host and path, and so can't be cached with its credential.
+async fn check_target<J: SessionService>(
+    call: &Call<'_, J>,
+    caller: &Caller,
+    terms: &Terms,
+) -> Result<(), CallError> {
+    let deny = |reason| {
+        Err(CallError::because(
+            Fault::NotAuthorized,
+            Reason::Logged(reason),
+        ))
+    };
+    let domain = call.cx.function_domain.as_deref();
+    let other =
+        domain.and_then(|domain| host::other_function(call.parts, domain, terms.function.id));
+    if let Some(other) = other
+        && (browser::is_browser(call.parts) || !Box::pin(may_call(call, other)).await?)
+    {
+        return deny("the request's host belongs to another function");
+    }
+    let is_owner = caller.session_token().is_none() && caller.tenant == terms.function.tenant;
+    if !is_owner && terms.interfaces.any_openai() && call.route.is_for_owner() {
+        return deny(
+            "session tokens and guests can't use the worker's management routes, or list its objects",
+        );
+    }
+    Ok(())
+}
+
+/// Whether the request's credential may call this function. Trusts and the authority decide that for each function.
+async fn may_call<J: SessionService>(
+    call: &Call<'_, J>,
+    function: FunctionId,
+) -> Result<bool, Fault> {
+    let head = Head {
+        function: Ok(function),
+        version: Ok(None),
+        cookies: Vec::new(),
+        ..call.head
+    };
+    let admitted = match identify(call, &head).await {
+        Ok(Identity { caller, .. }) => {
+            let admit =
+                |catalog: &Catalog| admit::admit(catalog, &caller, function, None, false, &head);
+            call.cx.in_catalog(admit).await.map(drop)
+        }
+        Err(rejected) => Err(rejected.fault),
+    };
+    match admitted {
+        Err(fault @ (Fault::DirectoryUnavailable | Fault::Unchecked)) => Err(fault),
+        admitted => Ok(admitted.is_ok()),
+    }
+}

@@ -1,0 +1,117 @@
+//! Builds a call's request for a worker, and the lookup of its session.
+
+use super::locate::Lookup;
+use super::wanted;
+use crate::admission::{CallRequest, Eligible, Patience};
+use crate::auth::identity::{Caller, Reach};
+use crate::call::Call;
+use crate::call::rewrite::request_head;
+use crate::call::select::admit::{self, Terms};
+use crate::call::select::browser;
+use crate::session::SessionService;
+use crate::session::pin::Key;
+use crate::tunnel::CallKind;
+use http::header::ORIGIN;
+use pontoon_proto::fault::Fault;
+use pontoon_proto::head::{Dialect, Head, Wanted};
+use tokio::time::Instant;
+
+/// Validates the rest of the request, so that no session is opened for an invalid one, and finds out which session it asks for.
+pub(super) fn lookup<'a, J: SessionService>(
+    call: &Call<'a, J>,
+    caller: &'a Caller,
+    terms: &Terms,
+    began: Instant,
+) -> Result<Lookup<'a, J>, Fault> {
+    let catalog = call.cx.catalog.state();
+    let version = call.head.version?;
+    request_head::authority(call.parts).map_err(|_| Fault::NotSupported)?;
+    let mut head = Head {
+        cookies: call.head.cookies.clone(),
+        ..call.head
+    };
+    let name = wanted::choose(&mut head, call.parts, caller, terms, &catalog)?;
+    let is_routed = name.is_some()
+        || terms
+            .interfaces
+            .iter()
+            .any(|one| one.session_header.is_some());
+    // All visitors of a website have the same key, and must not share a session.
+    let may_share = head.session == Wanted::Any
+        && !is_routed
+        && !head.absorb
+        && !call.parts.headers.contains_key(ORIGIN);
+    let shared = may_share
+        .then(|| caller.shares(&catalog, terms.function.id, version))
+        .flatten();
+    if shared.is_some() && !admit::live_in_one_region(&catalog, &terms.versions) {
+        return Err(Fault::SeveralRegions);
+    }
+    let kind = match head.dialect {
+        _ if call.upgrade().is_some() => CallKind::Upgrade,
+        Dialect::Grpc => CallKind::Grpc,
+        Dialect::GrpcWeb | Dialect::Plain => CallKind::Plain,
+    };
+    let request = CallRequest {
+        private: admit::any_private(&catalog, &terms.versions),
+        named: version.is_some(),
+        shared,
+        name,
+        ..for_slot(call, caller, terms, kind, began)
+    };
+    let is_personal = request.private || request.reach != Reach::Tenant;
+    Ok(Lookup {
+        cx: call.cx,
+        connection: call.connection,
+        caller,
+        key: Key {
+            function: request.function,
+            version,
+            tenant: request.tenant,
+            subject: caller.subject().to_owned(),
+            owner: is_personal.then_some((request.owner, request.reach)),
+        },
+        pins: terms.pins && !head.absorb && kind != CallKind::Upgrade && !request.is_shared(),
+        is_navigation: head.session == Wanted::Cookie && browser::is_navigation(call.parts),
+        head,
+        request,
+    })
+}
+
+/// Builds a request for a slot at any worker, without a session.
+pub(in crate::call) fn for_slot<J: SessionService>(
+    call: &Call<'_, J>,
+    caller: &Caller,
+    terms: &Terms,
+    kind: CallKind,
+    began: Instant,
+) -> CallRequest {
+    CallRequest {
+        tenant: caller.tenant,
+        owner: caller.owner,
+        credential: caller.recorded(),
+        reach: caller.reach(),
+        private: false,
+        client: call.origin.peer.ip(),
+        function: terms.function.id,
+        versions: terms.versions.clone(),
+        named: false,
+        may_run_any: caller.may_run_any(),
+        window: terms.window,
+        deadline: began + terms.wait,
+        patience: Patience {
+            wait: terms.wait,
+            queue_deadline: began
+                + terms
+                    .timeout
+                    .map_or(terms.queue, |timeout| timeout.min(terms.queue)),
+        },
+        began,
+        kind,
+        shared: None,
+        name: None,
+        unslotted: false,
+        eligible: Eligible::All,
+        model: None,
+    }
+}

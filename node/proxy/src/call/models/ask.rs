@@ -1,0 +1,338 @@
+//! Asks workers with a `GET` that takes no slot: which of them have a stored object (C-OBJ-2), and which models they list now
+//! (C-MOD-6, C-MOD-7).
+
+use super::memory::Holder;
+use crate::admission::{CallRequest, Eligible};
+use crate::call::Call;
+use crate::call::acquire::request;
+use crate::call::authenticate::Identity;
+use crate::call::exchange::pending_response;
+use crate::call::rewrite::introduction::IdentityValues;
+use crate::call::rewrite::request_head::{self, CallInfo};
+use crate::call::rewrite::worker_host::WorkerHost;
+use crate::call::select::admit::Terms;
+use crate::llm::lists;
+use crate::session::SessionService;
+use crate::tunnel::{CallKind, WorkerStream};
+use futures::FutureExt as _;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use http::header::{ACCEPT, HeaderName, HeaderValue};
+use http::{Method, Request, StatusCode, Uri};
+use pontoon_net::{clock, random};
+use pontoon_proto::MODEL_LIST_BYTES_MAX;
+use pontoon_proto::fault::Fault;
+use pontoon_proto::id::{RequestId, VersionId, WorkerId};
+use pontoon_raft::catalog::base_name;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout_at;
+
+/// The maximum number of workers that are asked. They are the nearest of each version.
+const ASKED_MAX: usize = 64;
+
+/// The number of workers that are asked concurrently.
+const FAN_OUT: usize = 8;
+
+/// The timeout of the request to one worker.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// After the first claim of an object, other workers get as long again for theirs, but at least this long.
+const CLAIM_WINDOW_MIN: Duration = Duration::from_millis(20);
+
+/// The timeout for all lists together. A hung worker delays each response to an unknown model by this much.
+const LISTS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The maximum size of a merged list.
+const MERGED_MAX: usize = 4 << 20;
+
+/// A worker that takes calls.
+#[derive(Clone)]
+pub(super) struct Candidate {
+    /// The call's terms, for only the worker's version.
+    pub(super) terms: Arc<Terms>,
+    pub(super) worker: WorkerId,
+}
+
+impl Candidate {
+    pub(super) fn version(&self) -> VersionId {
+        self.terms.versions[0].id
+    }
+}
+
+/// The workers of the versions with `--api openai` in these terms; only the chosen one, if the call has one.
+pub(super) fn candidates<J: SessionService>(
+    call: &Call<'_, J>,
+    terms: &Terms,
+    chosen: Option<WorkerId>,
+) -> Vec<Candidate> {
+    let mut candidates = Vec::new();
+    for version in terms
+        .versions
+        .iter()
+        .filter(|one| terms.interfaces.is_openai(one.id))
+    {
+        let terms = Arc::new(Terms {
+            versions: Arc::new([version.clone()]),
+            ..terms.clone()
+        });
+        let workers = call.cx.balancer.workers(version.id).into_iter();
+        let workers = workers.filter(|id| chosen.is_none_or(|chosen| chosen == *id));
+        candidates.extend(workers.map(|worker| Candidate {
+            terms: terms.clone(),
+            worker,
+        }));
+    }
+    candidates
+}
+
+/// The first of these workers, and the others of its version.
+pub(super) fn holder_of(candidates: &[&Candidate]) -> Option<Holder> {
+    let first = candidates.first()?;
+    let same = candidates
+        .iter()
+        .filter(|one| one.version() == first.version());
+    let mut workers = Vec::from_iter(same.map(|one| one.worker));
+    workers.sort_unstable();
+    Some(Holder {
+        function: first.terms.function.id,
+        version: first.version(),
+        workers: workers.into(),
+    })
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Query {
+    /// Any successful status claims the path.
+    Exists,
+    List,
+}
+
+/// The workers that one call may ask.
+pub(super) struct Pool<'a, J: SessionService> {
+    pub(super) call: &'a Call<'a, J>,
+    pub(super) identity: &'a Identity,
+    pub(super) candidates: Vec<Candidate>,
+}
+
+impl<J: SessionService> Pool<'_, J> {
+    /// The workers that claim a path. If none does, the only one that has not responded may have it.
+    pub(super) async fn holder(&self, path: &str) -> Result<Option<Holder>, Fault> {
+        let memory = &self.call.cx.objects;
+        let caller = &self.identity.caller;
+        let is_open = |holder: &Holder| {
+            self.candidates
+                .iter()
+                .any(|one| holder.workers.contains(&one.worker))
+        };
+        if let Some(holder) = memory.holder(caller, path).filter(is_open) {
+            return Ok(Some(holder));
+        }
+        let mut claimed = Vec::new();
+        let mut silent = Vec::new();
+        let read = |one, response: Option<(StatusCode, Vec<u8>)>| match response {
+            Some((status, _)) => claimed.extend(status.is_success().then_some(one)),
+            None => silent.push(one),
+        };
+        self.ask_each(path, Query::Exists, read).await?;
+        let Some(holder) = holder_of(&claimed) else {
+            return Ok(holder_of(&silent).filter(|_| silent.len() == 1));
+        };
+        memory.set_holder(caller, path, holder.clone());
+        Ok(Some(holder))
+    }
+
+    /// The workers with `--models auto` that list a model now.
+    pub(super) async fn listing(mut self, model: &str) -> Result<Option<Holder>, Fault> {
+        let catalog = self.call.cx.catalog.state();
+        self.candidates.retain(|one| {
+            catalog
+                .models(one.version())
+                .is_some_and(|models| models.only().is_empty())
+        });
+        let mut found = Vec::new();
+        let read = |one, response: Option<(StatusCode, Vec<u8>)>| {
+            if let Some((StatusCode::OK, body)) = response
+                && lists::names(&body).any(|name| base_name(&name) == base_name(model))
+            {
+                found.push(one);
+            }
+        };
+        self.ask_each(lists::MODELS, Query::List, read).await?;
+        Ok(holder_of(&found))
+    }
+
+    /// Ollama's list at the call's path, for all workers; `None` if none has it. It may have an entry for each worker's copy.
+    pub(super) async fn merged_list(&self, has_copies: bool) -> Result<Option<String>, Fault> {
+        let catalog = self.call.cx.catalog.state();
+        let mut merged: Option<BTreeMap<_, String>> = None;
+        let mut room = MERGED_MAX;
+        let read = |one: &Candidate, response: Option<(StatusCode, Vec<u8>)>| {
+            let Some((StatusCode::OK, body)) = response else {
+                return;
+            };
+            let Some(entries) = lists::ollama_entries(&body) else {
+                return;
+            };
+            let merged = merged.get_or_insert_default();
+            for (name, entry) in entries {
+                let is_allowed = catalog
+                    .models(one.version())
+                    .is_none_or(|models| models.allows(&name));
+                let key = (name, has_copies.then_some(one.worker));
+                if is_allowed && entry.len() <= room && !merged.contains_key(&key) {
+                    room -= entry.len();
+                    merged.insert(key, entry.to_owned());
+                }
+            }
+        };
+        self.ask_each(self.call.parts.uri.path(), Query::List, read)
+            .await?;
+        Ok(merged.map(|entries| lists::ollama_list(entries.into_values())))
+    }
+
+    /// Calls `read` with each worker's response, or with `None` if its request has failed.
+    ///
+    /// # Errors
+    ///
+    /// `RateExceeded` if the user's other lookups take longer than the call may wait.
+    async fn ask_each<'s>(
+        &'s self,
+        path: &str,
+        query: Query,
+        mut read: impl FnMut(&'s Candidate, Option<(StatusCode, Vec<u8>)>),
+    ) -> Result<(), Fault> {
+        let Some(wait) = self.candidates.iter().map(|one| one.terms.wait).max() else {
+            return Ok(());
+        };
+        let caller = &self.identity.caller;
+        let limit = self.call.cx.objects.limit_of((caller.tenant, caller.owner));
+        let _permit = clock::within(wait.max(TIMEOUT), limit.acquire())
+            .await
+            .ok_or(Fault::RateExceeded)?;
+        let began = clock::now();
+        let mut until = (query == Query::List).then(|| began + LISTS_TIMEOUT);
+        let mut waiting = self.candidates.iter().take(ASKED_MAX);
+        let mut asked = FuturesUnordered::new();
+        loop {
+            for one in waiting.by_ref().take(FAN_OUT - asked.len()) {
+                asked.push(
+                    self.ask(one, path, query)
+                        .map(move |response| (one, response)),
+                );
+            }
+            let next = match until {
+                Some(until) => timeout_at(until, asked.next()).await.ok().flatten(),
+                None => asked.next().await,
+            };
+            let Some((one, response)) = next else {
+                return Ok(());
+            };
+            if response
+                .as_ref()
+                .is_some_and(|(status, _)| status.is_success())
+            {
+                until.get_or_insert_with(|| clock::now() + began.elapsed().max(CLAIM_WINDOW_MIN));
+            }
+            read(one, response);
+        }
+    }
+
+    async fn ask(
+        &self,
+        candidate: &Candidate,
+        path: &str,
+        query: Query,
+    ) -> Option<(StatusCode, Vec<u8>)> {
+        let request = CallRequest {
+            deadline: clock::now() + TIMEOUT,
+            unslotted: true,
+            ..self.request_for(candidate)
+        };
+        let mut assignment = self.call.cx.balancer.admit(&request).ok()?;
+        let stream = assignment.stream(&request).await.ok()?;
+        let lookup = as_lookup(self.worker_request(candidate, &stream)?, path)?;
+        let body_max = if query == Query::List {
+            MODEL_LIST_BYTES_MAX
+        } else {
+            0
+        };
+        timeout_at(
+            request.deadline,
+            pending_response::fetch(lookup, stream, body_max),
+        )
+        .await
+        .ok()?
+    }
+
+    /// The call's request for a slot at one worker.
+    pub(super) fn request_for(&self, candidate: &Candidate) -> CallRequest {
+        CallRequest {
+            named: true,
+            eligible: Eligible::Exactly(candidate.worker),
+            ..request::for_slot(
+                self.call,
+                &self.identity.caller,
+                &candidate.terms,
+                CallKind::Plain,
+                clock::now(),
+            )
+        }
+    }
+
+    /// The call's headers for a worker. A lookup has them too, because a worker may show an object only to its creator.
+    pub(super) fn worker_request(
+        &self,
+        candidate: &Candidate,
+        stream: &WorkerStream,
+    ) -> Option<Request<()>> {
+        let Call {
+            cx, parts, origin, ..
+        } = *self.call;
+        let caller = &self.identity.caller;
+        let version = candidate.version();
+        let introduced = IdentityValues::of(caller, &candidate.terms, version, &cx.region);
+        let info = CallInfo {
+            session: RequestId::from_random(random::bytes()),
+            introduction: self.call.connection.introduce(&introduced),
+            forward_credentials: candidate.terms.forwards_credentials(caller.tenant, version),
+            client: cx.forwards_address.then_some(origin),
+            tls: origin.tls,
+            waited: Duration::ZERO,
+            credential: self.identity.source,
+        };
+        let mut request = request_head::for_worker(parts, &info).ok()?;
+        request_head::add_server_key(&mut request, stream.overrides());
+        let host = stream.overrides().host.as_ref();
+        if let Some(host) = host.and_then(|host| WorkerHost::new(parts, origin.tls, host)) {
+            host.rewrite_request(&mut request);
+        }
+        Some(request)
+    }
+}
+
+/// Turns a call's request into a `GET` of a path.
+fn as_lookup(request: Request<()>, path: &str) -> Option<Request<()>> {
+    let (mut parts, ()) = request.into_parts();
+    let mut uri = parts.uri.into_parts();
+    uri.path_and_query = Some(path.parse().ok()?);
+    parts.method = Method::GET;
+    parts.uri = Uri::from_parts(uri).ok()?;
+    let is_of_call = |name: &&HeaderName| {
+        let prefixes = ["content-", "if-", "sec-websocket-", "x-http-method"];
+        prefixes
+            .iter()
+            .any(|prefix| name.as_str().starts_with(prefix))
+            || matches!(
+                name.as_str(),
+                "accept-encoding" | "expect" | "range" | "trailer" | "idempotency-key"
+            )
+    };
+    let removed: Vec<HeaderName> = parts.headers.keys().filter(is_of_call).cloned().collect();
+    for name in removed {
+        parts.headers.remove(name);
+    }
+    let json = HeaderValue::from_static("application/json");
+    parts.headers.insert(ACCEPT, json);
+    Some(Request::from_parts(parts, ()))
+}

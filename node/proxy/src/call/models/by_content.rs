@@ -1,0 +1,114 @@
+//! Finds the function of a request that names none, by its model (C-API-1, C-MOD-5) or its stored object (C-OBJ-1).
+
+use super::ask::{self, Pool};
+use super::memory::Holder;
+use super::{list, resolve};
+use crate::auth::identity::Caller;
+use crate::call::Call;
+use crate::call::authenticate::Identity;
+use crate::call::body::{self, Body};
+use crate::call::select::admit;
+use crate::call::stop::CallError;
+use crate::session::SessionService;
+use http::Method;
+use pontoon_proto::fault::Fault;
+use pontoon_proto::id::FunctionId;
+use pontoon_raft::catalog::command::Function;
+
+const COMPRESSED: &str = "the body is compressed, so its model can't be read; send it uncompressed, or name the function in the \
+                          function-id header or the host, or use a key for one function";
+
+/// Also returns the workers of the object, if that has decided.
+pub(in crate::call) async fn function<J: SessionService>(
+    call: &Call<'_, J>,
+    identity: &Identity,
+    body: &Body,
+) -> Result<(FunctionId, Option<Holder>), CallError> {
+    if let Some(model) = body.fields().and_then(|fields| call.route.model(fields)) {
+        return Ok((of_model(call, identity, &model).await?, None));
+    }
+    if let Some(path) = call.route.object(body.fields())
+        && let Some(holder) = own_workers(call, identity)?.holder(&path).await?
+    {
+        return Ok((holder.function, Some(holder)));
+    }
+    Err(if body::is_compressed(call.parts) {
+        CallError::with_detail(Fault::NoModel, COMPRESSED)
+    } else if call.route.is_openai() {
+        Fault::NoModel.into()
+    } else {
+        Fault::NoFunctionId.into()
+    })
+}
+
+async fn of_model<J: SessionService>(
+    call: &Call<'_, J>,
+    identity: &Identity,
+    model: &str,
+) -> Result<FunctionId, CallError> {
+    let caller = &identity.caller;
+    let answered = || call.cx.objects.function_of(caller, model);
+    match call
+        .cx
+        .in_catalog(|catalog| resolve::function(catalog, caller, model, answered))
+        .await
+    {
+        Err(Fault::FunctionNotFound) => {}
+        found => return Ok(found?),
+    }
+    let catalog = call.cx.catalog.state();
+    // A pull names a model that no worker has yet.
+    if call.route.is_management()
+        && let Some(function) = resolve::only_auto(&catalog, caller)
+    {
+        return Ok(function);
+    }
+    if !resolve::is_claimed(&catalog, caller, model)
+        && let Some(holder) = own_workers(call, identity)?.listing(model).await?
+    {
+        return Ok(holder.function);
+    }
+    Err(list::not_found(&catalog, caller, None, model))
+}
+
+/// Only the tenant's own workers may learn its object ids, and only they are asked for new models.
+fn own_workers<'a, J: SessionService>(
+    call: &'a Call<'a, J>,
+    identity: &'a Identity,
+) -> Result<Pool<'a, J>, Fault> {
+    let caller = &identity.caller;
+    let catalog = call.cx.catalog.state();
+    let version = call.head.version?;
+    let own = catalog.functions_of(caller.tenant);
+    let all = own
+        .filter_map(|one| admit::admit(&catalog, caller, one.id, version, true, &call.head).ok());
+    let candidates = all
+        .flat_map(|terms| ask::candidates(call, &terms, None))
+        .collect();
+    Ok(Pool {
+        call,
+        identity,
+        candidates,
+    })
+}
+
+/// Records that a function has served a model that it doesn't list (C-MOD-5). A caller that names the function can't take a name from
+/// another one that way, and a session token can't record any.
+pub(in crate::call) fn remember<J: SessionService>(
+    call: &Call<'_, J>,
+    caller: &Caller,
+    function: &Function,
+    model: &str,
+    is_by_content: bool,
+) {
+    let is_free = || {
+        caller.session_token().is_none()
+            && !resolve::is_known(&call.cx.catalog.state(), caller.tenant, model)
+    };
+    if function.tenant == caller.tenant
+        && call.parts.method == Method::POST
+        && (is_by_content || is_free())
+    {
+        call.cx.objects.set_function_of(caller, model, function.id);
+    }
+}

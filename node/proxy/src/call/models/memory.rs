@@ -1,0 +1,88 @@
+//! A node's memory of what workers have responded, and its limit on each user's lookups. Nothing of it is replicated.
+
+use crate::auth::identity::Caller;
+use crate::auth::recent::{Hash, Recent};
+use crate::call::body::buffer_budget::User;
+use parking_lot::Mutex;
+use pontoon_proto::id::{FunctionId, VersionId, WorkerId};
+use pontoon_raft::catalog::base_name;
+use ring::digest::{Context, SHA256};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use tokio::sync::Semaphore;
+
+/// The maximum number of concurrent lookups of one user at a node, so that invented ids don't delay other users.
+const PER_USER: usize = 4;
+
+const CACHED_MAX: usize = 20_000;
+
+/// The lookups of a node, and their results.
+pub struct Objects {
+    found: Mutex<Recent<Holder>>,
+    /// The function that has served a tenant's model, although its list is unknown (C-MOD-5).
+    answered: Mutex<Recent<FunctionId>>,
+    /// The users with a lookup in flight, and possibly earlier ones.
+    users: Mutex<BTreeMap<User, Weak<Semaphore>>>,
+}
+
+impl Default for Objects {
+    fn default() -> Self {
+        Self {
+            found: Mutex::new(Recent::new(CACHED_MAX)),
+            answered: Mutex::new(Recent::new(CACHED_MAX)),
+            users: Mutex::default(),
+        }
+    }
+}
+
+/// The workers that have an object: several if they share their storage.
+#[derive(Clone, Debug)]
+pub(crate) struct Holder {
+    pub(crate) function: FunctionId,
+    pub(crate) version: VersionId,
+    /// Sorted.
+    pub(crate) workers: Arc<[WorkerId]>,
+}
+
+impl Objects {
+    /// The workers at which this user's `GET` of a path has succeeded.
+    pub(super) fn holder(&self, caller: &Caller, path: &str) -> Option<Holder> {
+        self.found.lock().get(&path_key(caller, path)).cloned()
+    }
+
+    pub(super) fn set_holder(&self, caller: &Caller, path: &str, holder: Holder) {
+        self.found.lock().put(path_key(caller, path), holder);
+    }
+
+    pub(super) fn function_of(&self, caller: &Caller, model: &str) -> Option<FunctionId> {
+        self.answered.lock().get(&model_key(caller, model)).copied()
+    }
+
+    pub(super) fn set_function_of(&self, caller: &Caller, model: &str, function: FunctionId) {
+        self.answered.lock().put(model_key(caller, model), function);
+    }
+
+    pub(super) fn limit_of(&self, user: User) -> Arc<Semaphore> {
+        let mut users = self.users.lock();
+        users.get(&user).and_then(Weak::upgrade).unwrap_or_else(|| {
+            users.retain(|_, limit| limit.strong_count() > 0);
+            let limit = Arc::new(Semaphore::new(PER_USER));
+            users.insert(user, Arc::downgrade(&limit));
+            limit
+        })
+    }
+}
+
+fn path_key(caller: &Caller, path: &str) -> Hash {
+    hash(&[caller.tenant.0.as_bytes(), &caller.owner.0, path.as_bytes()])
+}
+
+fn model_key(caller: &Caller, model: &str) -> Hash {
+    hash(&[caller.tenant.0.as_bytes(), base_name(model).as_bytes()])
+}
+
+fn hash(parts: &[&[u8]]) -> Hash {
+    let mut hash = Context::new(&SHA256);
+    parts.iter().for_each(|part| hash.update(part));
+    hash.finish().as_ref().try_into().unwrap_or_default()
+}

@@ -1,0 +1,152 @@
+//! Decides how a request to a version with `--api openai` finds its workers, and whether that needs its body. Pure.
+
+use crate::call::body::buffer::Limits;
+use crate::call::body::{self, BODY_MAX};
+use crate::llm::fields::{self, Fields};
+use crate::llm::route::Route;
+use crate::llm::table::Subject;
+use http::header::CONTENT_LENGTH;
+use http::request;
+use std::sync::Arc;
+
+/// The strictest `--models` among a call's versions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Mode {
+    NoModels,
+    Auto,
+    Declared,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Facts<'a> {
+    pub(super) request: &'a request::Parts,
+    pub(super) route: Route<'a>,
+    /// It is neither gRPC nor gRPC-Web.
+    pub(super) is_plain: bool,
+    pub(super) is_upgrade: bool,
+    pub(super) has_body: bool,
+    /// `None` if the body was not read.
+    pub(super) fields: Option<&'a Fields>,
+    pub(super) mode: Mode,
+    /// Every version has `--models`.
+    pub(super) has_all_lists: bool,
+}
+
+/// The workers that can serve a request, unless it has a stored object.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Plan<'a> {
+    Any,
+    /// None: the node lists the models, or describes one.
+    ListModels(Option<&'a str>),
+    /// Those that the catalog has for its model.
+    ByModel(Uses),
+    /// Those that list this model now, or else any. The catalog may not have the latest pull or deletion yet.
+    Installed(Arc<str>),
+}
+
+/// The model that a request may make a worker run.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Uses {
+    Nothing,
+    Model(Arc<str>),
+    Unknown,
+}
+
+/// Whether an unread body decides about the worker. `has_choice` is whether there are several.
+pub(super) fn needs_body(facts: Facts<'_>, has_choice: impl FnOnce() -> bool) -> Option<Limits> {
+    let Facts {
+        request,
+        route,
+        has_body,
+        ..
+    } = facts;
+    if !facts.is_plain || facts.fields.is_some() || facts.model_list().is_some() {
+        return None;
+    }
+    let subject = route.subject();
+    let has_model =
+        facts.mode != Mode::NoModels && (subject == Subject::Installed || !facts.is_exempt());
+    // A slow body must not hold one of the few tunnels without a slot.
+    let is_cheap = has_body
+        && route.is_unslotted(true)
+        && (facts.mode != Mode::NoModels || subject == Subject::Object);
+    if has_model || is_cheap {
+        return Some(Limits::Reject);
+    }
+    let length = request.headers.get(CONTENT_LENGTH);
+    let length = || {
+        length
+            .and_then(|value| value.to_str().ok()?.parse().ok())
+            .unwrap_or(0)
+    };
+    let prefers_a_worker =
+        has_body && matches!(subject, Subject::Conversation | Subject::InputFile);
+    (prefers_a_worker && has_choice() && !body::is_compressed(request) && length() <= BODY_MAX)
+        .then_some(Limits::Stream)
+}
+
+pub(super) fn plan(facts: Facts<'_>) -> Plan<'_> {
+    if facts.mode == Mode::NoModels {
+        return Plan::Any;
+    }
+    if let Some(id) = facts.model_list() {
+        return Plan::ListModels(id);
+    }
+    let is_exempt = facts.is_exempt();
+    if facts.mode == Mode::Auto
+        && facts.route.subject() == Subject::Installed
+        && let Some(fields) = facts
+            .fields
+            .filter(|fields| is_exempt || fields.model.is_none())
+        && let Some(model) = facts.route.model(fields)
+    {
+        return Plan::Installed(model);
+    }
+    if is_exempt {
+        Plan::Any
+    } else {
+        Plan::ByModel(facts.uses())
+    }
+}
+
+impl<'a> Facts<'a> {
+    fn model_list(self) -> Option<Option<&'a str>> {
+        self.route.model_list().filter(|_| self.has_all_lists)
+    }
+
+    /// Whether the request may go to a worker that lacks its model.
+    fn is_exempt(self) -> bool {
+        self.route.subject() == Subject::Upload
+            || self.is_plain && self.mode == Mode::Auto && self.route.is_management()
+    }
+
+    fn uses(self) -> Uses {
+        let Facts {
+            request,
+            route,
+            has_body,
+            ..
+        } = self;
+        let Some(fields) = self.fields.filter(|_| self.is_plain) else {
+            return Uses::Unknown;
+        };
+        // This ignores the `source` of a copy: its destination could be outside a declared list of models.
+        let name = fields
+            .name
+            .as_deref()
+            .filter(|_| route.subject() == Subject::Installed);
+        let model = fields.model.clone().or_else(|| name.map(Arc::from));
+        // The server might find a model that the node can't read.
+        let is_hidden = has_body && body::is_compressed(request)
+            || fields.has_form_model
+            || fields::other_in_query(request.uri.query().unwrap_or_default(), model.as_deref())
+            || route.hides_models();
+        match model {
+            _ if is_hidden => Uses::Unknown,
+            Some(model) => Uses::Model(model),
+            None if route.runs_nothing() && !has_body && !self.is_upgrade => Uses::Nothing,
+            None if route.changes_object() && !fields.is_unreadable => Uses::Nothing,
+            None => Uses::Unknown,
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Takes a call through its steps, in the order of the contract's errors (C-KEY-1).
+//!
+//! | step | result |
+//! | --- | --- |
+//! | classify, in [`super::serve`] | the [`Call`], with its headers and its route |
+//! | [`authenticate`] | the caller |
+//! | [`select`] | the function and its terms; it may need the [`body`] first |
+//! | narrow, in [`models`] | the versions and workers that have the model or the stored object |
+//! | [`acquire`] | a session or a slot, and a stream to the worker |
+//! | [`forward`] | the outcome |
+//!
+//! Any step may end the call with a [`Stop`] instead.
+
+use super::authenticate::authenticate;
+use super::body::{self, Body};
+use super::exchange::Exchange;
+use super::forward::{self, Prepared};
+use super::local::{function_health, mint};
+use super::progress::Progress;
+use super::select::{self, Selected, Versions};
+use super::stop::Stop;
+use super::{Call, acquire, models};
+use crate::admission::Eligible;
+use crate::session::SessionService;
+use crate::telemetry::access_log::Ending;
+use futures::FutureExt as _;
+use pontoon_net::clock;
+use pontoon_net::drain::{Draining, Stage};
+use pontoon_proto::fault::Fault;
+use std::future::poll_fn;
+use std::panic::AssertUnwindSafe;
+use std::pin::{Pin, pin};
+use std::task::Poll;
+
+pub(super) async fn run<J: SessionService>(
+    call: &Call<'_, J>,
+    exchange: &mut Exchange,
+    draining: &mut Draining,
+    progress: &mut Progress<'_>,
+) -> Ending {
+    let mut prepared = {
+        let prepared = {
+            let prepare = pin!(prepare(call, exchange, progress));
+            tokio::select! {
+                biased;
+                result = AssertUnwindSafe(prepare).catch_unwind() => result.unwrap_or(Err(Fault::Internal.into())),
+                () = draining.reached(Stage::Stopped) => Err(Fault::Draining.into()),
+            }
+        };
+        match prepared {
+            Ok(prepared) => prepared,
+            Err(stop) => return progress.stop(call, exchange, stop),
+        }
+    };
+    forward::run(call, exchange, draining, progress, &mut prepared).await
+}
+
+/// Runs the steps before forwarding. They are repeated only if the call's versions or its chosen worker change while it waits.
+async fn prepare<J: SessionService>(
+    call: &Call<'_, J>,
+    exchange: &mut Exchange,
+    progress: &mut Progress<'_>,
+) -> Result<Box<Prepared<J::Handle>>, Stop> {
+    call.upgrade.as_ref().map_err(|fault| *fault)?;
+    let mut body = Body::unread(exchange);
+    if call.is_probe {
+        unless_left(
+            exchange,
+            Box::pin(function_health::check(call, &body, progress)).as_mut(),
+        )
+        .await?;
+    }
+    let mut versions = Versions::Any;
+    let mut waiting_since = None;
+    loop {
+        let mut identity = unless_left(exchange, pin!(authenticate(call, progress))).await?;
+        let mut selected = unless_left(
+            exchange,
+            pin!(select::select(call, &identity, &body, versions, progress)),
+        )
+        .await?;
+        if let Selected::NeedsBody(limits) = selected {
+            call.registration.set_caller(&identity.caller, None);
+            body = Box::pin(body::read(call, exchange, &identity.caller, limits)).await?;
+            progress.log.model = body.model().cloned();
+            // The key may have been revoked during the upload, or the function changed.
+            identity = unless_left(exchange, pin!(authenticate(call, progress))).await?;
+            selected = unless_left(
+                exchange,
+                pin!(select::select(call, &identity, &body, versions, progress)),
+            )
+            .await?;
+        }
+        let mut selection = match selected {
+            Selected::Function(selection) => selection,
+            Selected::Mint => {
+                return Err(Box::pin(mint::respond(
+                    call,
+                    exchange,
+                    &identity.caller,
+                    progress.log,
+                ))
+                .await);
+            }
+            Selected::NeedsBody(_) => return Err(Fault::Internal.into()),
+        };
+
+        let narrowed = unless_left(
+            exchange,
+            pin!(models::narrow(call, &identity, &selection, &body)),
+        )
+        .await?;
+        selection.terms.versions = narrowed.versions.clone();
+
+        // Neither an upload nor a lookup counts as waiting for a worker.
+        let is_late = body.fields().is_some() || narrowed.eligible != Eligible::All;
+        let since = *waiting_since.get_or_insert_with(|| {
+            if is_late {
+                clock::now()
+            } else {
+                call.arrived_at
+            }
+        });
+        let acquired = unless_left(
+            exchange,
+            pin!(acquire::acquire(
+                call,
+                &identity.caller,
+                &selection,
+                &narrowed,
+                &body,
+                since,
+                progress
+            )),
+        )
+        .await;
+        let acquired = match acquired {
+            Ok(Some(acquired)) => acquired,
+            // Another worker has the chosen name by now.
+            Ok(None) => continue,
+            // Its versions have become inactive, and the function may have another.
+            Err(Stop::Reject(error))
+                if error.fault == Fault::FunctionNotFound && versions == Versions::Any =>
+            {
+                versions = Versions::Active;
+                continue;
+            }
+            Err(stop) => return Err(stop),
+        };
+        let mut prepared = Box::new(Prepared::new(acquired, identity, selection, &body));
+        let version = prepared.located.version;
+        if !prepared
+            .terms
+            .versions
+            .iter()
+            .any(|known| known.id == version)
+        {
+            // A replica has lagged. The catalog knows the session's version by now (H-7).
+            let terms = select::for_version(
+                call,
+                &prepared.caller,
+                &prepared.terms,
+                prepared.is_by_content,
+                version,
+            );
+            let terms = unless_left(exchange, Box::pin(terms).as_mut()).await?;
+            prepared.terms = terms;
+        }
+        progress.use_json_errors_if(prepared.terms.interfaces.is_openai(version));
+        return Ok(prepared);
+    }
+}
+
+/// Runs a step, and drops it if the client leaves.
+fn unless_left<T>(
+    exchange: &mut Exchange,
+    mut step: Pin<&mut impl Future<Output = Result<T, Stop>>>,
+) -> impl Future<Output = Result<T, Stop>> {
+    poll_fn(move |cx| match step.as_mut().poll(cx) {
+        Poll::Pending => exchange.responder.poll_reset(cx).map(|_| Err(Stop::Left)),
+        ready => ready,
+    })
+}

@@ -1,0 +1,177 @@
+//! Records what the steps of a call have established, and responds with that if the call ends early. No step reads it.
+
+use super::Call;
+use super::authenticate::link;
+use super::debt::Debt;
+use super::exchange::Exchange;
+use super::fault::{self, ErrorBody, Extras, ReplyFormat};
+use super::local::probe;
+use super::rewrite::{cors, headers};
+use super::stop::{CallError, Reason, Stop};
+use crate::auth::identity::Caller;
+use crate::session::SessionService;
+use crate::telemetry::access_log::{AccessLog, BY_OPERATOR, Ending};
+use http::header::{CACHE_CONTROL, HeaderValue, ORIGIN};
+use pontoon_net::random;
+use pontoon_proto::fault::{Blame, Fault};
+use pontoon_proto::head::{Dialect, REASON, Wanted};
+use pontoon_proto::id::{RequestId, VersionId};
+
+pub(super) struct Progress<'a> {
+    pub(super) log: &'a mut AccessLog,
+    is_authenticated: bool,
+    error_body: ErrorBody,
+    /// The session that the call is in, or else asks for.
+    session: Option<RequestId>,
+}
+
+impl<'a> Progress<'a> {
+    pub(super) fn begin<J: SessionService>(call: &Call<'_, J>, log: &'a mut AccessLog) -> Self {
+        let mut progress = Self {
+            log,
+            is_authenticated: false,
+            error_body: ErrorBody::Text,
+            session: None,
+        };
+        progress.wants(call.head.session);
+        progress.use_json_errors_if(!call.head.names_a_function() && call.route.is_openai());
+        progress
+    }
+
+    pub(super) fn authenticated(&mut self, caller: &Caller) {
+        self.is_authenticated = true;
+        self.log.caller = Some(caller.clone());
+    }
+
+    pub(super) fn use_json_errors_if(&mut self, is_openai: bool) {
+        if is_openai {
+            self.error_body = ErrorBody::Json;
+        }
+    }
+
+    pub(super) fn wants(&mut self, session: Wanted) {
+        if let Wanted::Named(id) = session {
+            self.session = Some(id);
+            self.log.wanted = Some(id);
+        }
+    }
+
+    pub(super) fn located(&mut self, id: RequestId, version: VersionId) {
+        self.session = Some(id);
+        self.log.session = Some(id);
+        self.log.version = Some(version);
+    }
+
+    /// Counts the finished call for the throttling of its connection.
+    pub(super) fn settle_debt(&self, debt: &Debt, ending: &Ending) {
+        if self.is_authenticated {
+            debt.shrinks();
+        } else if matches!(ending, Ending::Fault(fault) if fault.row().blame == Blame::Client) {
+            debt.grows();
+        }
+    }
+
+    /// Ends a call on an operator's request.
+    pub(super) fn abort<J: SessionService>(
+        &mut self,
+        call: &Call<'_, J>,
+        exchange: &mut Exchange,
+    ) -> Ending {
+        self.log.reason = Some(BY_OPERATOR);
+        let end = exchange.abort();
+        if exchange.is_answered() {
+            return Ending::Carried(end);
+        }
+        let fault = if exchange.attempts > 0 {
+            Fault::WorkerLost
+        } else {
+            Fault::NoWorkerInTime
+        };
+        self.reject(call, exchange, fault.into())
+    }
+
+    pub(super) fn stop<J: SessionService>(
+        &mut self,
+        call: &Call<'_, J>,
+        exchange: &mut Exchange,
+        stop: Stop,
+    ) -> Ending {
+        let (response, trailers) = match stop {
+            Stop::Left => return Ending::LeftEarly,
+            Stop::Reject(error) => return self.reject(call, exchange, error),
+            Stop::Health(is_serving) => probe::response(call.parts, is_serving),
+            Stop::Respond(mut response) => {
+                let headers = response.headers_mut();
+                headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+                headers::date(headers);
+                cors::allow(headers, call.parts.headers.get(ORIGIN));
+                (*response, None)
+            }
+        };
+        exchange.answer(response, trailers);
+        Ending::Here
+    }
+
+    /// Responds with an error.
+    pub(super) fn reject<J: SessionService>(
+        &mut self,
+        call: &Call<'_, J>,
+        exchange: &mut Exchange,
+        error: CallError,
+    ) -> Ending {
+        let log_id = (error.fault == Fault::Internal).then(|| {
+            let id = u64::from_le_bytes(random::bytes());
+            tracing::error!(
+                connection = call.connection.number,
+                session = error.session.map(tracing::field::display),
+                id = format_args!("{id:016x}"),
+                "a call failed with an internal error"
+            );
+            id
+        });
+        let cookie = error
+            .session
+            .filter(|_| !error.is_stateless)
+            .and_then(|id| call.cookie(id));
+        let extras = Extras {
+            session: error.session,
+            cookie: cookie.is_some(),
+            attributes: call.cx.cookies.attributes(call.origin.tls),
+            clear_cookie: error.clear_cookie,
+            log_id,
+        };
+        let mut format = ReplyFormat::of(call.parts);
+        format.body = self.error_body;
+        format.detail = match &error.reason {
+            Reason::Public(reason) => Some(*reason),
+            Reason::Detail(detail) => Some(&**detail),
+            // SDKs show only the message.
+            Reason::Timeout(reason)
+                if format.body == ErrorBody::Json && format.dialect == Dialect::Plain =>
+            {
+                Some(*reason)
+            }
+            _ => None,
+        };
+        let mut response = fault::render(error.fault, &format, extras);
+        if let Reason::Logged(reason) | Reason::Public(reason) | Reason::Timeout(reason) =
+            error.reason
+        {
+            self.log.reason = Some(reason);
+        }
+        if let Reason::Timeout(reason) = error.reason {
+            response
+                .headers_mut()
+                .insert(REASON, HeaderValue::from_static(reason));
+            cors::expose_name(response.headers_mut(), REASON);
+        }
+        link::explain_to_browser(call, &mut response);
+        exchange.answer(response, None);
+        if let Some(id) = self.session {
+            call.cx
+                .sessions
+                .rejected(id, call.origin.peer.ip(), error.fault);
+        }
+        Ending::Fault(error.fault)
+    }
+}

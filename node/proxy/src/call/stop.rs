@@ -1,0 +1,88 @@
+//! The results with which a step ends a call before it is forwarded. [`super::progress`] turns them into responses.
+
+use crate::auth::oidc::Rejected;
+use bytes::Bytes;
+use http::Response;
+use pontoon_proto::fault::Fault;
+use pontoon_proto::id::RequestId;
+
+/// The reason why a call needs no further step.
+pub(crate) enum Stop {
+    Reject(CallError),
+    /// The node responds itself.
+    Respond(Box<Response<Bytes>>),
+    /// It is a health check, and this is whether its function is serving.
+    Health(bool),
+    /// The client has left.
+    Left,
+}
+
+/// The reason why a call fails, with everything that the response needs.
+pub(crate) struct CallError {
+    pub(crate) fault: Fault,
+    /// The call's request id, if it has one yet.
+    pub(crate) session: Option<RequestId>,
+    /// The id is a stateless call's, so no cookie is set.
+    pub(crate) is_stateless: bool,
+    /// The client's cookie names a session that has ended (C-RSP-3).
+    pub(crate) clear_cookie: bool,
+    pub(crate) reason: Reason,
+}
+
+/// An explanation beyond the fault's own text.
+pub(crate) enum Reason {
+    None,
+    /// Only for the log.
+    Logged(&'static str),
+    /// For the log, and the message.
+    Public(&'static str),
+    /// Only for the message, because it may have the client's text.
+    Detail(Box<str>),
+    /// Why the call got no slot: for the log, and a header (C-QUE-3).
+    Timeout(&'static str),
+}
+
+impl CallError {
+    /// The error of a call in this session.
+    pub(crate) fn of(session: RequestId, fault: Fault) -> Self {
+        Self {
+            session: Some(session),
+            ..fault.into()
+        }
+    }
+
+    pub(crate) fn because(fault: Fault, reason: Reason) -> Self {
+        Self {
+            fault,
+            session: None,
+            is_stateless: false,
+            clear_cookie: false,
+            reason,
+        }
+    }
+
+    pub(crate) fn with_detail(fault: Fault, detail: impl Into<Box<str>>) -> Self {
+        Self::because(fault, Reason::Detail(detail.into()))
+    }
+}
+
+impl From<Fault> for CallError {
+    fn from(fault: Fault) -> Self {
+        Self::because(fault, Reason::None)
+    }
+}
+
+impl From<Rejected> for CallError {
+    fn from(rejected: Rejected) -> Self {
+        Self::because(
+            rejected.fault,
+            rejected.reason.map_or(Reason::None, Reason::Logged),
+        )
+    }
+}
+
+impl<E: Into<CallError>> From<E> for Stop {
+    fn from(error: E) -> Self {
+        Self::Reject(error.into())
+    }
+}

@@ -1,0 +1,65 @@
+//! Reads the model lists of LLM servers, and writes Ollama's.
+
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+/// The path of OpenAI's list.
+pub(crate) const MODELS: &str = "/v1/models";
+
+/// OpenAI's list, or one of Ollama's.
+#[derive(Deserialize)]
+struct List<'a> {
+    #[serde(borrow)]
+    data: Option<Vec<&'a RawValue>>,
+    #[serde(borrow)]
+    models: Option<Vec<&'a RawValue>>,
+}
+
+#[derive(Deserialize)]
+struct Names {
+    id: Option<String>,
+    model: Option<String>,
+    name: Option<String>,
+}
+
+fn name_of(entry: &RawValue) -> Option<String> {
+    let Names { id, model, name } = serde_json::from_str(entry.get()).ok()?;
+    id.or(model).or(name)
+}
+
+/// The names in OpenAI's list.
+pub(crate) fn names(body: &[u8]) -> impl Iterator<Item = String> {
+    let list = serde_json::from_slice::<List<'_>>(body).ok();
+    list.and_then(|list| list.data)
+        .into_iter()
+        .flatten()
+        .filter_map(name_of)
+}
+
+/// The names and entries in one of Ollama's lists; `None` if the body is none.
+pub(crate) fn ollama_entries(body: &[u8]) -> Option<impl Iterator<Item = (String, &str)>> {
+    let entries = serde_json::from_slice::<List<'_>>(body).ok()?.models?;
+    Some(
+        entries
+            .into_iter()
+            .filter_map(|entry| Some((name_of(entry)?, entry.get()))),
+    )
+}
+
+pub(crate) fn ollama_list(entries: impl Iterator<Item = String>) -> String {
+    format!(r#"{{"models":[{}]}}"#, Vec::from_iter(entries).join(","))
+}
+
+/// Returns a test of whether an entry has a name among its `aliases`, as those of llama-server do.
+pub(crate) fn has_alias(name: &str) -> impl Fn(&str) -> bool {
+    #[derive(Deserialize)]
+    struct Aliases {
+        aliases: Vec<String>,
+    }
+    let quoted = serde_json::Value::from(name).to_string();
+    move |entry| {
+        entry.contains(&quoted)
+            && serde_json::from_str(entry)
+                .is_ok_and(|Aliases { aliases }| aliases.iter().any(|alias| alias == name))
+    }
+}

@@ -1,0 +1,315 @@
+//! The endpoints of LLM servers. A request without a row takes a slot, and is routed by its `model` if it has one.
+//!
+//! The rows are from OpenAI's and Anthropic's APIs, Ollama 0.33, vLLM 0.36, SGLang 0.5 and 1.0, and llama.cpp's server at commit
+//! `f5e6915c2`.
+
+use http::Method;
+
+/// One endpoint.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Row {
+    pub(super) methods: Methods,
+    /// `{kind}` is a collection of stored objects, `{id}` the id of one, and a final `*` any text.
+    pub(super) path: &'static str,
+    pub(super) class: Class,
+    pub(super) subject: Subject,
+    pub(super) takes_slot: bool,
+    pub(super) access: Access,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Class {
+    /// Runs a model.
+    Run,
+    Read,
+    List(List),
+    /// Changes the state of one server.
+    Change,
+    /// Pulls or deletes a model.
+    ChangeModel(ModelChange),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum List {
+    Models,
+    /// Ollama's installed models.
+    Installed,
+    /// Ollama's loaded models, with an entry for each copy.
+    Loaded,
+    Objects,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ModelChange {
+    Pull,
+    Delete,
+}
+
+/// The place of the model or the stored object that a request is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Subject {
+    /// `model`, in the body or the query.
+    Model,
+    /// `model`, and the messages or the `previous_response_id` of a conversation.
+    Conversation,
+    /// An installed model, in `model`, `name` or `source`.
+    Installed,
+    /// The file in `input_file_id`.
+    InputFile,
+    /// The object in the path.
+    Object,
+    /// None: the body is a file.
+    Upload,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Access {
+    Everyone,
+    /// Only the owner may manage the server. That covers all methods of the path, because SGLang accepts `GET` for many changes.
+    Managed,
+    /// The same for only the row's methods.
+    ManagedMethods,
+    /// Only the owner may see the data of all users.
+    Private,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Methods {
+    /// `GET` and `HEAD`.
+    Get,
+    Post,
+    Delete,
+    NotGet,
+    Any,
+}
+
+impl Methods {
+    pub(super) fn include(self, method: &Method) -> bool {
+        let is_get = matches!(*method, Method::GET | Method::HEAD);
+        match self {
+            Get => is_get,
+            Post => method == Method::POST,
+            Delete => method == Method::DELETE,
+            NotGet => !is_get,
+            Any => true,
+        }
+    }
+}
+
+use Access::{Managed, ManagedMethods, Private};
+use Methods::{Any, Delete, Get, NotGet, Post};
+use Subject::{Conversation, InputFile, Installed, Object, Upload};
+
+/// The first row that matches a request applies.
+pub(super) static TABLE: &[Row] = &[
+    // Inference.
+    run("/v1/chat/completions").about(Conversation),
+    run("/v1/responses").about(Conversation),
+    run("/v1/messages").about(Conversation),
+    run("/api/chat").about(Conversation),
+    // The server and its models.
+    read("/"),
+    read("/health"),
+    read("/version"),
+    read("/api/version"),
+    list("/v1/models", List::Models),
+    list("/v1/models/*", List::Models),
+    list("/api/tags", List::Installed),
+    list("/api/ps", List::Loaded),
+    row(Post, "/api/show", Class::Read)
+        .about(Installed)
+        .without_slot(),
+    // Stored objects.
+    list("/v1/{kind}", List::Objects).only(Private),
+    read("/v1/{kind}/{id}").about(Object),
+    read("/v1/{kind}/{id}/input_items").about(Object),
+    change(Delete, "/v1/{kind}/{id}")
+        .about(Object)
+        .without_slot(),
+    change(Post, "/v1/{kind}/{id}/cancel")
+        .about(Object)
+        .without_slot(),
+    change(Post, "/v1/{kind}/{id}/remix").about(Object),
+    row(Any, "/v1/{kind}/{id}", Class::Read).about(Object),
+    row(Any, "/v1/{kind}/{id}/*", Class::Read).about(Object),
+    change(Post, "/v1/batches").about(InputFile),
+    change(Post, "/v1/files").about(Upload),
+    change(Post, "/v1/uploads").about(Upload),
+    change(Post, "/v1/uploads/{id}/parts").about(Upload),
+    change(Post, "/v1/uploads/{id}/complete").about(Upload),
+    change(Post, "/v1/uploads/{id}/cancel").about(Upload),
+    // Ollama's models.
+    row(Post, "/api/pull", Class::ChangeModel(ModelChange::Pull)).only(Managed),
+    row(Any, "/api/delete", Class::ChangeModel(ModelChange::Delete))
+        .about(Installed)
+        .only(Managed),
+    change(Post, "/api/copy").about(Installed).only(Managed),
+    // Ollama's other management routes.
+    managed("/api/blobs/*"),
+    managed("/api/create"),
+    managed("/api/experimental/web_*"),
+    managed("/api/me"),
+    managed("/api/push"),
+    managed("/api/signout"),
+    managed("/api/user/*"),
+    managed("/debug/pprof*"),
+    // vLLM and SGLang: adapters and weights.
+    managed("/adapters"),
+    managed("/adapters/*"),
+    managed("/load_lora_adapter*"),
+    managed("/unload_lora_adapter"),
+    managed("/update_weight*"),
+    managed("/init_weight*"),
+    managed("/weight_*"),
+    managed("/weights_checker"),
+    managed("/get_weight*"),
+    managed("/begin_weight_update"),
+    managed("/end_weight_update"),
+    managed("/plugin_weight_update"),
+    managed("/start_weight_update"),
+    managed("/start_draft_weight_update"),
+    managed("/finish_weight_update"),
+    managed("/shutdown_weight_transfer_engine"),
+    managed("/destroy_weights_update_group"),
+    managed("/send_weights_to_remote_instance"),
+    managed("/checkpoint/*"),
+    managed("/add_external_corpus"),
+    managed("/remove_external_corpus"),
+    managed("/list_external_corpora"),
+    // vLLM and SGLang: the engine.
+    managed("/abort_request*"),
+    managed("/collective_rpc"),
+    managed("/sleep"),
+    managed("/wake_up"),
+    managed("/is_sleeping"),
+    managed("/pause"),
+    managed("/resume"),
+    managed("/is_paused"),
+    managed("/pause_generation"),
+    managed("/continue_generation"),
+    managed("/slow_down"),
+    managed("/freeze_gc"),
+    managed("/scale_elastic_ep"),
+    managed("/is_scaling_elastic_ep"),
+    managed("/fault_tolerance/*"),
+    managed("/pd_role_switch"),
+    managed("/set_internal_state"),
+    managed("/open_session"),
+    managed("/close_session"),
+    managed("/generate_from_file"),
+    managed("/release_kv_cache_memory"),
+    managed("/release_memory_occupation"),
+    managed("/resume_memory_occupation"),
+    // vLLM and SGLang: caches.
+    managed("/reset_prefix_cache"),
+    managed("/reset_mm_cache"),
+    managed("/reset_encoder_cache"),
+    managed("/flush_cache"),
+    managed("/hicache/*"),
+    managed("/unified-cache/*"),
+    managed("/clear_hicache_storage_backend"),
+    managed("/get_hicache_l3_cache_layout"),
+    managed("/kv_event_sources"),
+    // vLLM and SGLang: diagnostics. Both serve their metrics at any path that starts with `/metrics`.
+    managed("/metrics*"),
+    managed("/server_info"),
+    managed("/get_server_info"),
+    managed("/load"),
+    managed("/loads"),
+    managed("/get_load"),
+    managed("/get_world_size"),
+    managed("/start_profile"),
+    managed("/stop_profile"),
+    managed("/configure_logging"),
+    managed("/set_trace_level"),
+    managed("/dumper/*"),
+    managed("/start_expert_distribution_record"),
+    managed("/stop_expert_distribution_record"),
+    managed("/dump_expert_distribution_record"),
+    managed("/remote_instance_transfer_engine_info"),
+    managed("/get_remote_instance_transfer_engine_info"),
+    // llama.cpp. `predict` runs the handler that its body names.
+    managed("/slots"),
+    managed("/slots/*"),
+    managed("/models/load"),
+    managed("/models/unload"),
+    managed("/models/sse"),
+    managed("/tools"),
+    managed("/cors-proxy"),
+    managed("/predict"),
+    change(NotGet, "/models").only(ManagedMethods),
+    change(NotGet, "/props").only(ManagedMethods),
+    change(NotGet, "/lora-adapters").only(ManagedMethods),
+];
+
+/// The methods of vLLM's and SGLang's gRPC services that only run or describe the model. A final `*` matches any text.
+pub(super) const GRPC_INFERENCE: &[&str] = &[
+    "generate*",
+    "textgenerate",
+    "embed",
+    "textembed",
+    "classify",
+    "score",
+    "rerank",
+    "chatcomplete",
+    "complete",
+    "tokenize",
+    "detokenize",
+    "parsefunctioncall",
+    "separatereasoning",
+    "openai*",
+    "anthropic*",
+    "ollama*",
+    "healthcheck",
+    "getmodelinfo",
+    "gettokenizer",
+    "listmodels",
+];
+
+const fn row(methods: Methods, path: &'static str, class: Class) -> Row {
+    Row {
+        methods,
+        path,
+        class,
+        subject: Subject::Model,
+        takes_slot: true,
+        access: Access::Everyone,
+    }
+}
+
+const fn run(path: &'static str) -> Row {
+    row(Post, path, Class::Run)
+}
+
+const fn read(path: &'static str) -> Row {
+    row(Get, path, Class::Read).without_slot()
+}
+
+const fn list(path: &'static str, of: List) -> Row {
+    row(Get, path, Class::List(of)).without_slot()
+}
+
+const fn change(methods: Methods, path: &'static str) -> Row {
+    row(methods, path, Class::Change)
+}
+
+const fn managed(path: &'static str) -> Row {
+    change(Any, path).only(Managed)
+}
+
+impl Row {
+    const fn about(self, subject: Subject) -> Self {
+        Self { subject, ..self }
+    }
+
+    const fn without_slot(self) -> Self {
+        Self {
+            takes_slot: false,
+            ..self
+        }
+    }
+
+    const fn only(self, access: Access) -> Self {
+        Self { access, ..self }
+    }
+}
