@@ -207,13 +207,15 @@ impl Steps {
         closing
     }
 
-    /// The next job; works on chores while there is none.
+    /// The next job; works on chores while there is none. They get one step in any case: a busy node would otherwise purge nothing,
+    /// and sled's file rarely shrinks again.
     fn next(&mut self) -> Option<Queued> {
         while self.core.has_chores() {
+            self.core.chore();
             match self.queue.try_recv() {
                 Ok(job) => return Some(job),
                 Err(mpsc::error::TryRecvError::Disconnected) => return None,
-                Err(mpsc::error::TryRecvError::Empty) => self.core.chore(),
+                Err(mpsc::error::TryRecvError::Empty) => {}
             }
         }
         self.queue.blocking_recv()
