@@ -201,8 +201,9 @@ pub enum KeyVerb {
         /// Let this client key mint session tokens and links, for a backend that must keep its key out of browsers.
         #[arg(long)]
         may_mint: bool,
-        /// Limit this client key, and the tokens that it mints, to a method and path, such as 'POST /v1/chat/*'. Repeatable.
-        #[arg(long, value_name = "'METHOD PATH'")]
+        /// Limit this client key, and the tokens that it mints. `inference` lets it use the models of --api openai versions, but
+        /// not manage their servers. Other rules have a method and a path, such as 'POST /v1/chat/*'. Repeatable.
+        #[arg(long, value_name = "RULE")]
         allow: Vec<String>,
         #[command(flatten)]
         api: ApiArgs,

@@ -17,7 +17,7 @@ use super::{
 };
 use pontoon_net::{clock, random};
 use pontoon_proto::admin as pb;
-use pontoon_proto::format::ALLOW_FORMAT;
+use pontoon_proto::format::{ALLOW_FORMAT, INFERENCE_FORMAT};
 use pontoon_proto::key::{self, KeyClass};
 use std::time::Duration;
 
@@ -259,7 +259,12 @@ async fn key(verb: KeyVerb) -> CommandResult {
                 allow,
             };
             if !request.allow.is_empty() {
-                format::require(ALLOW_FORMAT, &api, &mut client, "--allow").await?;
+                let (needed, flag) = if request.allow.iter().any(|rule| rule == "inference") {
+                    (INFERENCE_FORMAT, "--allow inference")
+                } else {
+                    (ALLOW_FORMAT, "--allow")
+                };
+                format::require(needed, &api, &mut client, flag).await?;
             }
             if may_mint {
                 format::require_access(&api, &mut client, "--may-mint").await?;

@@ -3,11 +3,23 @@
 use super::command::{KeyKind, Reply};
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
-use pontoon_proto::format::ALLOW_FORMAT;
+use pontoon_proto::format::{ALLOW_FORMAT, INFERENCE_FORMAT};
 use pontoon_proto::id::KeyId;
 
 /// The maximum number of rules of one key.
 const RULES_MAX: usize = 64;
+
+/// The rule that allows what a guest may send, on versions with `--api openai`.
+pub const INFERENCE: &str = "inference";
+
+/// The first format that has these rules.
+pub fn format_of_rules(rules: &[String]) -> u16 {
+    if rules.iter().any(|rule| rule == INFERENCE) {
+        INFERENCE_FORMAT
+    } else {
+        ALLOW_FORMAT
+    }
+}
 
 /// Validates the rules of a key, such as `POST /v1/chat/*`.
 ///
@@ -34,11 +46,11 @@ pub fn validate_rules(rules: &[String]) -> Result<(), String> {
     };
     rules
         .iter()
-        .find(|rule| !is_valid(rule))
+        .find(|rule| *rule != INFERENCE && !is_valid(rule))
         .map_or(Ok(()), |rule| {
             Err(format!(
-                "allow needs a method in upper case or `*`, a space, and a path without a query, in which `*` is one segment \
-                 or the rest, such as `POST /v1/chat/*`; not {rule:?}"
+                "allow needs `inference`, or a method in upper case or `*`, a space, and a path without a query, in which `*` is \
+                 one segment or the rest, such as `POST /v1/chat/*`; not {rule:?}"
             ))
         })
 }
@@ -73,7 +85,7 @@ impl Catalog {
         rules: Vec<String>,
         actor: &str,
     ) -> Outcome {
-        self.in_format(ALLOW_FORMAT, "allowed methods and paths need")?;
+        self.in_format(format_of_rules(&rules), "allowed methods and paths need")?;
         let is_client = |kind: &KeyKind| matches!(kind, KeyKind::Client { .. });
         if !self.key(key).is_some_and(|key| is_client(&key.kind)) {
             return Err(Reply::NotFound(format!("there is no client key {key}")));

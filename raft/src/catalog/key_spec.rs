@@ -3,7 +3,7 @@
 use super::Catalog;
 use super::command::{Command, Key, KeyKind, KeyTimes, Setting};
 use super::version_spec::{is_default, present};
-use pontoon_proto::format::{ACCESS_FORMAT, ALLOW_FORMAT, SETTINGS_FORMAT};
+use pontoon_proto::format::{ACCESS_FORMAT, SETTINGS_FORMAT};
 use pontoon_proto::id::KeyId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -170,7 +170,7 @@ impl KeySpec {
             allow,
         } = self;
         if !allow.is_empty() {
-            ALLOW_FORMAT
+            super::format_of_rules(allow)
         } else if *may_mint {
             ACCESS_FORMAT
         } else {

@@ -61,7 +61,8 @@ pub(super) struct Prepared<M: SessionHandle> {
     pub(super) caller: Caller,
     source: CredentialSource,
     pub(super) terms: Terms,
-    pub(super) is_by_content: bool,
+    is_by_content: bool,
+    pub(super) is_openai_only: bool,
     is_buffered: bool,
     has_model: bool,
 }
@@ -81,6 +82,7 @@ impl<M: SessionHandle> Prepared<M> {
             source: identity.source,
             terms: selection.terms,
             is_by_content: selection.is_by_content,
+            is_openai_only: selection.is_openai_only,
             is_buffered: body.fields().is_some(),
             has_model: body.model().is_some(),
         }

@@ -160,7 +160,7 @@ async fn prepare<J: SessionService>(
                 call,
                 &prepared.caller,
                 &prepared.terms,
-                prepared.is_by_content,
+                prepared.is_openai_only,
                 version,
             );
             let terms = unless_left(exchange, Box::pin(terms).as_mut()).await?;

@@ -4,7 +4,7 @@
 use super::fields::Fields;
 use super::table::{Access, Class, List, Row, Subject, TABLE};
 use super::{management, object};
-use http::header::CONTENT_LENGTH;
+use http::header::{CONTENT_LENGTH, UPGRADE};
 use http::{Method, request};
 use percent_encoding::percent_decode_str;
 use pontoon_proto::head::Dialect;
@@ -75,23 +75,44 @@ impl<'a> Route<'a> {
 
     /// Whether the request may reach a management route.
     pub(crate) fn is_management(self) -> bool {
-        let request::Parts { method, uri, .. } = self.request;
-        match self.row {
-            // The row has the only spelling.
-            Some(row)
-                if uri.query().is_none()
-                    && row.path == uri.path()
-                    && row.access == Access::Everyone =>
-            {
-                false
-            }
-            _ => management::is_management(method, uri),
-        }
+        let request::Parts {
+            method,
+            uri,
+            headers,
+            ..
+        } = self.request;
+        let is_websocket = || {
+            let mut upgrades = headers.get_all(UPGRADE).iter();
+            upgrades.any(|value| {
+                value
+                    .to_str()
+                    .is_ok_and(|value| value.to_ascii_lowercase().contains("websocket"))
+            })
+        };
+        !self.is_public()
+            && management::is_management(
+                if is_websocket() {
+                    &Method::CONNECT
+                } else {
+                    method
+                },
+                uri,
+            )
+    }
+
+    /// Whether the request is spelled as a row for everyone, which saves the slower matcher.
+    fn is_public(self) -> bool {
+        let uri = &self.request.uri;
+        self.row.is_some_and(|row| {
+            row.access == Access::Everyone && row.path == uri.path() && uri.query().is_none()
+        })
     }
 
     /// Whether the request is only for the tenant that owns the server.
     pub(crate) fn is_for_owner(self) -> bool {
-        self.is_management() || management::lists_objects(&self.request.method, &self.request.uri)
+        !self.is_public()
+            && (self.is_management()
+                || management::lists_objects(&self.request.method, &self.request.uri))
     }
 
     /// Whether the request only reads, or deletes a stored object.

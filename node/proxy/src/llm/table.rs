@@ -1,7 +1,7 @@
 //! The endpoints of LLM servers. A request without a row takes a slot, and is routed by its `model` if it has one.
 //!
-//! The rows are from OpenAI's and Anthropic's APIs, Ollama 0.33, vLLM 0.36, SGLang 0.5 and 1.0, and llama.cpp's server at commit
-//! `f5e6915c2`.
+//! The rows are from OpenAI's and Anthropic's APIs, Ollama 0.33, vLLM 0.36, SGLang 0.5 and 1.0, LM Studio 0.4, and llama.cpp's
+//! server at commit `f5e6915c2`.
 
 use http::Method;
 
@@ -80,6 +80,8 @@ pub(super) enum Methods {
     Post,
     Delete,
     NotGet,
+    /// As `CONNECT`, with either HTTP version.
+    WebSocket,
     Any,
 }
 
@@ -91,13 +93,14 @@ impl Methods {
             Post => method == Method::POST,
             Delete => method == Method::DELETE,
             NotGet => !is_get,
+            WebSocket => method == Method::CONNECT,
             Any => true,
         }
     }
 }
 
 use Access::{Managed, ManagedMethods, Private};
-use Methods::{Any, Delete, Get, NotGet, Post};
+use Methods::{Any, Delete, Get, NotGet, Post, WebSocket};
 use Subject::{Conversation, InputFile, Installed, Object, Upload};
 
 /// The first row that matches a request applies.
@@ -240,6 +243,16 @@ pub(super) static TABLE: &[Row] = &[
     change(NotGet, "/models").only(ManagedMethods),
     change(NotGet, "/props").only(ManagedMethods),
     change(NotGet, "/lora-adapters").only(ManagedMethods),
+    // LM Studio: its REST API below `/api/v1`, which also has `models/load` and `models/unload`, and the WebSockets of its SDKs.
+    managed("/models/download*"),
+    change(WebSocket, "/llm").only(ManagedMethods),
+    change(WebSocket, "/embedding").only(ManagedMethods),
+    change(WebSocket, "/system").only(ManagedMethods),
+    change(WebSocket, "/diagnostics").only(ManagedMethods),
+    change(WebSocket, "/files").only(ManagedMethods),
+    change(WebSocket, "/repository").only(ManagedMethods),
+    change(WebSocket, "/plugins").only(ManagedMethods),
+    change(WebSocket, "/runtime").only(ManagedMethods),
 ];
 
 /// The methods of vLLM's and SGLang's gRPC services that only run or describe the model. A final `*` matches any text.

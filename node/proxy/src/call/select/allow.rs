@@ -1,8 +1,9 @@
 //! Checks a request against its key's allowlist of HTTP methods and paths (C-KEY-8). Pure.
 
+use crate::llm::route::Route;
 use http::header::CONTENT_LENGTH;
 use http::{Method, request};
-use pontoon_raft::catalog::rule_covers;
+use pontoon_raft::catalog::{INFERENCE, rule_covers};
 
 /// Headers with which some servers and frameworks replace the method or the path.
 const OVERRIDES: [&str; 5] = [
@@ -13,12 +14,34 @@ const OVERRIDES: [&str; 5] = [
     "x-rewrite-url",
 ];
 
+/// The versions on which a key may send a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Scope {
+    All,
+    Openai,
+}
+
 /// Returns the reason for a rejection.
-pub(crate) fn check(
+pub(super) fn scope(
     rules: &[String],
     request: &request::Parts,
+    route: Route<'_>,
     absorbs: bool,
-) -> Result<(), &'static str> {
+) -> Result<Scope, &'static str> {
+    let allows_inference = || rules.iter().any(|rule| rule == INFERENCE) && !route.is_for_owner();
+    let by_path = match rules {
+        [] => Ok(()),
+        [only] if only == INFERENCE => {
+            Err("the key allows only inference, and this route manages the server")
+        }
+        _ => check(rules, request, absorbs),
+    };
+    by_path
+        .map(|()| Scope::All)
+        .or_else(|reason| allows_inference().then_some(Scope::Openai).ok_or(reason))
+}
+
+fn check(rules: &[String], request: &request::Parts, absorbs: bool) -> Result<(), &'static str> {
     let path = request.uri.path();
     let is_override = |name: &str| OVERRIDES.contains(&&*name.replace(['_', '.'], "-"));
     let query = request.uri.query().unwrap_or_default();

@@ -25,6 +25,7 @@ use super::stop::{CallError, Reason, Stop};
 use crate::auth::identity::Caller;
 use crate::session::SessionService;
 use admit::Terms;
+use allow::Scope;
 use function::Destination;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
@@ -78,7 +79,7 @@ pub(super) async fn select<J: SessionService>(
                 caller,
                 function,
                 version,
-                selection.is_by_content,
+                selection.is_openai_only,
                 head,
             )
         };
@@ -121,10 +122,11 @@ pub(super) async fn authorize<J: SessionService>(
     if destination == Ok(Destination::Mint) {
         return Ok(Selected::Mint);
     }
-    if let Some(rules @ [_, ..]) = caller.billed_key().map(|key| catalog.allowed(key)) {
-        allow::check(rules, call.parts, head.absorb)
-            .map_err(|reason| CallError::because(Fault::NotAuthorized, Reason::Public(reason)))?;
-    }
+    let rules = caller
+        .billed_key()
+        .map_or(&[][..], |key| catalog.allowed(key));
+    let scope = allow::scope(rules, call.parts, call.route, head.absorb)
+        .map_err(|reason| CallError::because(Fault::NotAuthorized, Reason::Public(reason)))?;
     let destination = destination?;
     let is_by_content = destination == Destination::Content;
     if is_by_content && body.fields().is_none() {
@@ -132,39 +134,63 @@ pub(super) async fn authorize<J: SessionService>(
     }
     progress.use_json_errors_if(is_by_content && body.model().is_some());
     let target = Target::of(destination, body.model().map(AsRef::as_ref));
-    if let Some(terms) = cached
+    let known = cached
         .zip(target)
-        .and_then(|(cached, target)| cached.terms(head, target))
-    {
+        .and_then(|(cached, target)| cached.terms(head, target));
+    let mut selection = if let Some(terms) = known {
         progress.log.function = Some(terms.function.id);
-        return Ok(Selected::Function(Selection {
-            terms,
-            is_by_content,
-            holder: None,
-            chosen: None,
-        }));
-    }
-    // Boxed, because most calls are cached.
-    let selection = Box::pin(look_up(call, identity, destination, body, progress)).await?;
-    // A valid entry is not replaced: if different calls alternate, the first kind stays fast and the others avoid the cost of
-    // caching.
-    if !call
-        .connection
-        .cached_auth()
-        .is_some_and(|cached| cached.is_by(&catalog))
-    {
-        let entry = |target| {
-            CachedAuth::of(
-                head,
-                target,
-                &selection.terms,
-                &catalog,
-                clock::unix_seconds(),
-            )
-        };
-        call.connection.cache_auth(target.and_then(entry));
+        Selection::new(terms, is_by_content)
+    } else {
+        // Boxed, because most calls are cached.
+        let selection = Box::pin(look_up(call, identity, destination, body, progress)).await?;
+        // A valid entry is not replaced: if different calls alternate, the first kind stays fast and the others avoid the cost
+        // of caching.
+        if !call
+            .connection
+            .cached_auth()
+            .is_some_and(|cached| cached.is_by(&catalog))
+        {
+            let entry = |target| {
+                CachedAuth::of(
+                    head,
+                    target,
+                    &selection.terms,
+                    &catalog,
+                    clock::unix_seconds(),
+                )
+            };
+            call.connection.cache_auth(target.and_then(entry));
+        }
+        selection
+    };
+    if scope == Scope::Openai {
+        limit_to_openai(call, caller, &mut selection)?;
     }
     Ok(Selected::Function(selection))
+}
+
+/// Removes the versions without `--api openai`, for a key that allows only inference.
+fn limit_to_openai<J: SessionService>(
+    call: &Call<'_, J>,
+    caller: &Caller,
+    selection: &mut Selection,
+) -> Result<(), CallError> {
+    let terms = &mut selection.terms;
+    if terms.inactive.is_some() || !terms.interfaces.all(interface::is_openai) {
+        let reason = Reason::Public("the key allows only inference, on versions with --api openai");
+        let catalog = call.cx.catalog.state();
+        let admitted = admit::admit_to_sessions(
+            &catalog,
+            caller,
+            terms.function.id,
+            call.head.version?,
+            true,
+            &call.head,
+        );
+        *terms = admitted.map_err(|_| CallError::because(Fault::NotAuthorized, reason))?;
+    }
+    selection.is_openai_only = true;
+    Ok(())
 }
 
 async fn look_up<J: SessionService>(
@@ -209,10 +235,8 @@ async fn look_up<J: SessionService>(
     };
     let terms = cx.in_catalog(admit).await?;
     Ok(Selection {
-        terms,
-        is_by_content,
         holder,
-        chosen: None,
+        ..Selection::new(terms, is_by_content)
     })
 }
 
@@ -221,7 +245,7 @@ pub(super) async fn for_version<J: SessionService>(
     call: &Call<'_, J>,
     caller: &Caller,
     known: &Terms,
-    is_by_content: bool,
+    is_openai_only: bool,
     version: VersionId,
 ) -> Result<Terms, Stop> {
     let function = known.function.id;
@@ -231,7 +255,7 @@ pub(super) async fn for_version<J: SessionService>(
             caller,
             function,
             Some(version),
-            is_by_content,
+            is_openai_only,
             &call.head,
         )
     };
