@@ -95,6 +95,8 @@ struct Forwarder<'a, 'p, J: SessionService> {
     progress: &'a mut Progress<'p>,
     /// The worker's response contains its version's session header.
     is_session_issued: bool,
+    /// The last attempt had the server's key, and so no credential of the client.
+    has_server_key: bool,
 }
 
 pub(super) async fn run<J: SessionService>(
@@ -108,6 +110,7 @@ pub(super) async fn run<J: SessionService>(
         call,
         progress,
         is_session_issued: false,
+        has_server_key: false,
     };
     let ending = {
         let forward = pin!(forwarder.forward(exchange, prepared));
@@ -402,7 +405,11 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
         if let Some(host) = host {
             host.rewrite_request(&mut request);
         }
-        request_head::add_server_key(&mut request, stream.overrides());
+        // A management route may need a key of its own.
+        let replaces =
+            || prepared.terms.prefers_server_key(version) && !self.call.route.is_management();
+        self.has_server_key =
+            request_head::add_server_key(&mut request, stream.overrides(), replaces);
         if let Some(header) = prepared.terms.interfaces.session_header(version) {
             envelope::unwrap(request.headers_mut(), header, prepared.located.envelope_key)
                 .inspect_err(|_| {
@@ -464,7 +471,8 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
         };
         let version = prepared.located.version;
         let has_own = || {
-            self.call.parts.headers.contains_key(AUTHORIZATION)
+            !self.has_server_key
+                && self.call.parts.headers.contains_key(AUTHORIZATION)
                 && (!request_head::is_authorization(&self.call.parts.headers, prepared.source)
                     || prepared
                         .terms

@@ -302,7 +302,9 @@ impl<J: SessionService> Pool<'_, J> {
             credential: self.identity.source,
         };
         let mut request = request_head::for_worker(parts, &info).ok()?;
-        request_head::add_server_key(&mut request, stream.overrides());
+        let replaces =
+            || candidate.terms.prefers_server_key(version) && !self.call.route.is_management();
+        request_head::add_server_key(&mut request, stream.overrides(), replaces);
         let host = stream.overrides().host.as_ref();
         if let Some(host) = host.and_then(|host| WorkerHost::new(parts, origin.tls, host)) {
             host.rewrite_request(&mut request);

@@ -125,17 +125,23 @@ pub(crate) fn for_worker(
     Ok(out)
 }
 
-/// Adds the key of the worker's server, unless the client's own `authorization` is forwarded (C-FWD-14).
-pub(crate) fn add_server_key(request: &mut Request<()>, overrides: &Overrides) {
+/// Adds the key of the worker's server (C-FWD-14). `replaces` decides about a client's own `authorization`. Returns whether the request
+/// has the key.
+pub(crate) fn add_server_key(
+    request: &mut Request<()>,
+    overrides: &Overrides,
+    replaces: impl FnOnce() -> bool,
+) -> bool {
     // A server may echo the headers of a `TRACE`.
-    if let Some(value) = &overrides.authorization
-        && request.method() != Method::TRACE
-    {
-        request
-            .headers_mut()
-            .entry(AUTHORIZATION)
-            .or_insert_with(|| value.clone());
+    let key = overrides
+        .authorization
+        .as_ref()
+        .filter(|_| request.method() != Method::TRACE);
+    let key = key.filter(|_| !request.headers().contains_key(AUTHORIZATION) || replaces());
+    if let Some(key) = key {
+        request.headers_mut().insert(AUTHORIZATION, key.clone());
     }
+    key.is_some()
 }
 
 /// A copy of the headers that are not excluded, with room for `added` more.

@@ -55,6 +55,12 @@ impl Terms {
             .all(|one| one.state == VersionState::Active)
     }
 
+    /// Whether a version's server key replaces a client's `authorization`, in which OpenAI's clients must send a placeholder.
+    pub(crate) fn prefers_server_key(&self, version: VersionId) -> bool {
+        self.interfaces.is_openai(version)
+            && !self.forwards_credentials(self.function.tenant, version)
+    }
+
     /// Whether a version receives its callers' credentials. A guest's key is never forwarded to another tenant's worker.
     pub(crate) fn forwards_credentials(&self, caller: TenantId, version: VersionId) -> bool {
         let policy = self.versions.iter().find(|known| known.id == version);
