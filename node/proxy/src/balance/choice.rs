@@ -120,7 +120,7 @@ impl<'a> Choice<'a> {
         };
         let mut choice = Self {
             workers,
-            among: eligible(workers, models, &need.eligible),
+            among: eligible(workers, models, &need.eligible, now),
             now,
             except: None,
             skips_http1: need.kind == CallKind::Grpc && has_http2(),
@@ -354,11 +354,13 @@ impl<'a> Choice<'a> {
     }
 }
 
-/// The eligible workers. One that has not reported its models yet counts only for a model that is not known to exist.
+/// The eligible workers. One without a list counts only while no connected worker lists the model, and one that has not reported yet
+/// only for a model that is not known to exist.
 fn eligible(
     workers: &Workers,
     models: Option<&Models>,
     eligible: &Eligible,
+    now: Instant,
 ) -> Option<Rc<[WorkerId]>> {
     match eligible {
         Eligible::All => None,
@@ -375,7 +377,14 @@ fn eligible(
                 ids.filter(|id| models.worker_has(*id, name) == has)
                     .collect()
             };
-            let listed = with(Some(true));
+            let mut listed = with(Some(true));
+            let has_list = |id: &WorkerId| models.list(*id).is_some_and(Option::is_some);
+            let is_there = |id: &WorkerId| {
+                workers[id].is_connected(now) || workers[id].awaits_first_grant(now)
+            };
+            if models.is_incomplete() && listed.iter().any(|id| has_list(id) && is_there(id)) {
+                listed = listed.iter().copied().filter(has_list).collect();
+            }
             Some(
                 if listed.is_empty() && models.claim(name) == Some(Claim::Possible) {
                     with(None)
