@@ -24,13 +24,30 @@ pub(crate) struct Fields {
     pub(crate) source: Option<String>,
     /// Only read from chat requests.
     pub(crate) prompt: Option<Prompt>,
-    /// A server might find a model in the body, although `model` is `None`.
-    pub(crate) is_unreadable: bool,
+    pub(crate) reading: Reading,
     /// The body is also a form, with a model that may be another one.
     pub(crate) has_form_model: bool,
 }
 
+/// How much of a request the node could read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Reading {
+    #[default]
+    Complete,
+    /// The body is neither a JSON object nor a multipart form.
+    OtherFormat,
+    /// A server might find a model, although `model` is `None`.
+    Ambiguous,
+}
+
 impl Fields {
+    pub(crate) fn unread(reading: Reading) -> Self {
+        Self {
+            reading,
+            ..Self::default()
+        }
+    }
+
     /// The place of a field that is a short string if it is valid.
     fn optional(name: &str) -> Option<fn(&mut Self) -> &mut Option<String>> {
         Some(match name {
@@ -49,11 +66,16 @@ pub(crate) fn in_body(content_type: &str, body: &[u8], is_chat: bool) -> Fields 
     let essence = content_type.split(';').next().unwrap_or_default().trim();
     let fields = if essence.eq_ignore_ascii_case("multipart/form-data") {
         let model = multipart::only_field(content_type, body, FIELD);
-        let model = model.and_then(|model| str::from_utf8(model).ok());
+        let model = model.and_then(|model| model.map(str::from_utf8).transpose().ok());
         model.map(|model| Fields {
-            model: Some(shortened(model)),
+            model: model.map(shortened),
             ..Fields::default()
         })
+    } else if body.is_empty() {
+        Some(Fields::default())
+    } else if !is_object(body) {
+        // serde would also copy a string of the wrong type into its error, in up to six times its size.
+        Some(Fields::unread(Reading::OtherFormat))
     } else {
         // A server that believes this content type may find a model inside a JSON string.
         let is_form = essence.eq_ignore_ascii_case("application/x-www-form-urlencoded");
@@ -69,17 +91,20 @@ pub(crate) fn in_body(content_type: &str, body: &[u8], is_chat: bool) -> Fields 
         }
         fields
     };
-    fields.unwrap_or(Fields {
-        is_unreadable: true,
-        ..Fields::default()
-    })
+    fields.unwrap_or(Fields::unread(Reading::Ambiguous))
 }
 
 /// The model in a query string, as WebSocket requests send it.
-pub(crate) fn in_query(query: &str) -> Option<Arc<str>> {
+pub(crate) fn in_query(query: &str) -> Fields {
     let mut models = form_urlencoded::parse(query.as_bytes()).filter(|(name, _)| name == FIELD);
-    let (_, model) = models.next()?;
-    models.next().is_none().then(|| shortened(&model))
+    let model = models.next().map(|(_, model)| shortened(&model));
+    if models.next().is_some() {
+        return Fields::unread(Reading::Ambiguous);
+    }
+    Fields {
+        model,
+        ..Fields::default()
+    }
 }
 
 /// Whether a query names another model than this one.
@@ -93,12 +118,16 @@ fn shortened(model: &str) -> Arc<str> {
     model[..model.ceil_char_boundary(MODEL_NAME_MAX + 1)].into()
 }
 
+fn without_bom(body: &[u8]) -> &[u8] {
+    body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body)
+}
+
+fn is_object(body: &[u8]) -> bool {
+    without_bom(body).trim_ascii_start().starts_with(b"{")
+}
+
 fn in_json(body: &[u8], prompt: Option<Prompt>) -> Option<Fields> {
-    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
-    // serde copies a string of the wrong type into its error, in up to six times its size.
-    if !body.trim_ascii_start().starts_with(b"{") {
-        return None;
-    }
+    let body = without_bom(body);
     let mut json = serde_json::Deserializer::from_slice(body);
     let fields = json.deserialize_map(Request { body, prompt }).ok()?;
     json.end().ok().and(Some(fields))
@@ -210,7 +239,10 @@ mod tests {
 
     #[test]
     fn query_has_exactly_one_model() {
-        assert_eq!(in_query("a=1&model=org%2Fm").as_deref(), Some("org/m"));
-        assert_eq!(in_query("model=a&model=b"), None);
+        assert_eq!(
+            in_query("a=1&model=org%2Fm").model.as_deref(),
+            Some("org/m")
+        );
+        assert_eq!(in_query("model=a&model=b").reading, Reading::Ambiguous);
     }
 }

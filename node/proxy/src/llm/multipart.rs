@@ -1,6 +1,6 @@
 //! Finds a field in a `multipart/form-data` body (RFC 7578). Pure.
 //!
-//! Workers parse the body again, and their parsers disagree on malformed input. So an ambiguous body counts as not having the
+//! Workers parse the body again, and their parsers disagree on malformed input. So an ambiguous body has no readable
 //! field.
 
 use memchr::memmem;
@@ -12,8 +12,12 @@ const PART_HEADERS_MAX: usize = 16;
 /// The maximum length of a boundary (RFC 2046 5.1.1).
 const BOUNDARY_MAX: usize = 70;
 
-/// The content of the field with this name, if the body has exactly one.
-pub(crate) fn only_field<'a>(content_type: &str, body: &'a [u8], field: &str) -> Option<&'a [u8]> {
+/// The content of the field with this name, if the body has one; `None` if it has several, or is ambiguous.
+pub(crate) fn only_field<'a>(
+    content_type: &str,
+    body: &'a [u8],
+    field: &str,
+) -> Option<Option<&'a [u8]>> {
     let boundary = parameter(content_type.as_bytes(), "boundary")?;
     // Ollama ignores the content type, and reads the first JSON value.
     if !(1..=BOUNDARY_MAX).contains(&boundary.len()) || body.trim_ascii_start().starts_with(b"{") {
@@ -49,7 +53,7 @@ pub(crate) fn only_field<'a>(content_type: &str, body: &'a [u8], field: &str) ->
             return None;
         }
     }
-    found.filter(|_| finder.find(rest).is_none())
+    finder.find(rest).is_none().then_some(found)
 }
 
 /// Whether a part's `content-disposition` names this field; `None` if parsers may disagree.
@@ -106,6 +110,7 @@ mod tests {
 
     fn model(content_type: &str, body: &str) -> Option<String> {
         only_field(content_type, body.as_bytes(), "model")
+            .flatten()
             .map(|model| String::from_utf8_lossy(model).into_owned())
     }
 

@@ -1,7 +1,7 @@
 //! Classifies a request by its row of the table. Only the exact method and path match, because a row grants privileges such as
 //! bypassing the slots.
 
-use super::fields::Fields;
+use super::fields::{Fields, Reading};
 use super::table::{Access, Class, List, Row, Subject, TABLE};
 use super::{management, object};
 use http::header::{CONTENT_LENGTH, UPGRADE};
@@ -145,6 +145,15 @@ impl<'a> Route<'a> {
         let other = fields.name.as_deref().or(fields.source.as_deref());
         let other = other.filter(|_| self.subject() == Subject::Installed);
         fields.model.clone().or_else(|| other.map(Arc::from))
+    }
+
+    /// Whether no server finds a model in a request in which [`Self::model`] finds none.
+    pub(crate) fn lacks_model(self, fields: &Fields) -> bool {
+        match fields.reading {
+            Reading::Complete => !fields.has_form_model,
+            Reading::OtherFormat => !self.is_openai() && self.class() != Some(Class::Run),
+            Reading::Ambiguous => false,
+        }
     }
 
     /// The path of the stored object that the request continues.

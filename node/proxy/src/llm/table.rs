@@ -58,8 +58,16 @@ pub(crate) enum Subject {
     InputFile,
     /// The object in the path.
     Object,
-    /// None: the body is a file.
+    /// None: the body is a file, which its worker then stores as an object.
+    File,
+    /// None: the body is a file or a part of one, which the user's next request needs at the same worker.
     Upload,
+}
+
+impl Subject {
+    pub(crate) fn is_file(self) -> bool {
+        matches!(self, File | Upload)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,7 +109,7 @@ impl Methods {
 
 use Access::{Managed, ManagedMethods, Private};
 use Methods::{Any, Delete, Get, NotGet, Post, WebSocket};
-use Subject::{Conversation, InputFile, Installed, Object, Upload};
+use Subject::{Conversation, File, InputFile, Installed, Object, Upload};
 
 /// The first row that matches a request applies.
 pub(super) static TABLE: &[Row] = &[
@@ -110,6 +118,45 @@ pub(super) static TABLE: &[Row] = &[
     run("/v1/responses").about(Conversation),
     run("/v1/messages").about(Conversation),
     run("/api/chat").about(Conversation),
+    run("/v1/completions"),
+    run("/v1/embeddings"),
+    run("/v1/messages/count_tokens"),
+    run("/v1/responses/compact"),
+    run("/v1/responses/input_tokens"),
+    run("/v1/audio/transcriptions"),
+    run("/v1/audio/translations"),
+    run("/v1/audio/speech"),
+    run("/v1/images/generations"),
+    run("/v1/images/edits"),
+    run("/v1/videos"),
+    run("/v1/rerank"),
+    run("/v1/reranking"),
+    run("/v1/score"),
+    run("/v2/rerank"),
+    run("/api/generate"),
+    run("/api/embed"),
+    run("/api/embeddings"),
+    run("/api/v1/chat"),
+    run("/chat/completions"),
+    run("/completion"),
+    run("/completions"),
+    run("/responses"),
+    run("/embedding"),
+    run("/embeddings"),
+    run("/infill"),
+    run("/rerank"),
+    run("/reranking"),
+    run("/audio/transcriptions"),
+    run("/tokenize"),
+    run("/detokenize"),
+    run("/apply-template"),
+    run("/generate"),
+    run("/encode"),
+    run("/classify"),
+    run("/score"),
+    run("/pooling"),
+    row(Get, "/v1/realtime", Class::Run),
+    row(WebSocket, "/v1/realtime", Class::Run),
     // The server and its models.
     read("/"),
     read("/health"),
@@ -136,7 +183,7 @@ pub(super) static TABLE: &[Row] = &[
     row(Any, "/v1/{kind}/{id}", Class::Read).about(Object),
     row(Any, "/v1/{kind}/{id}/*", Class::Read).about(Object),
     change(Post, "/v1/batches").about(InputFile),
-    change(Post, "/v1/files").about(Upload),
+    change(Post, "/v1/files").about(File),
     change(Post, "/v1/uploads").about(Upload),
     change(Post, "/v1/uploads/{id}/parts").about(Upload),
     change(Post, "/v1/uploads/{id}/complete").about(Upload),
@@ -148,7 +195,7 @@ pub(super) static TABLE: &[Row] = &[
         .only(Managed),
     change(Post, "/api/copy").about(Installed).only(Managed),
     // Ollama's other management routes.
-    managed("/api/blobs/*"),
+    managed("/api/blobs/*").about(Upload),
     managed("/api/create"),
     managed("/api/experimental/web_*"),
     managed("/api/me"),

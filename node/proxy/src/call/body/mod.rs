@@ -8,7 +8,7 @@ use super::Call;
 use super::exchange::Exchange;
 use super::stop::Stop;
 use crate::auth::identity::Caller;
-use crate::llm::fields::{self, Fields};
+use crate::llm::fields::{self, Fields, Reading};
 use crate::llm::table::Subject;
 use crate::session::SessionService;
 use buffer::Limits;
@@ -61,9 +61,9 @@ pub(super) async fn read<J: SessionService>(
     limits: Limits,
 ) -> Result<Body, Stop> {
     let parts = call.parts;
-    let mut fields = Fields::default();
+    let mut fields = Fields::unread(Reading::Ambiguous);
     if parts.method == Method::CONNECT || !exchange.has_body() {
-        fields.model = parts.uri.query().and_then(fields::in_query);
+        fields = fields::in_query(parts.uri.query().unwrap_or_default());
     } else {
         let user = (caller.tenant, caller.owner);
         let body = buffer::read(call, exchange, user, BODY_MAX, limits)

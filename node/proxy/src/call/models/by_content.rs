@@ -8,6 +8,7 @@ use crate::call::Call;
 use crate::call::authenticate::Identity;
 use crate::call::body::{self, Body};
 use crate::call::select::admit;
+use crate::call::select::function::only_openai;
 use crate::call::stop::CallError;
 use crate::session::SessionService;
 use http::Method;
@@ -26,6 +27,20 @@ pub(in crate::call) async fn function<J: SessionService>(
 ) -> Result<(FunctionId, Option<Holder>), CallError> {
     if let Some(model) = body.fields().and_then(|fields| call.route.model(fields)) {
         return Ok((of_model(call, identity, &model).await?, None));
+    }
+    // With one function, its own lookup finds the object.
+    if !body::is_compressed(call.parts)
+        && body
+            .fields()
+            .is_some_and(|fields| call.route.lacks_model(fields))
+        && let Some(function) = only_openai(
+            call.parts,
+            &call.head,
+            &identity.caller,
+            &call.cx.catalog.state(),
+        )
+    {
+        return Ok((function, None));
     }
     if let Some(path) = call.route.object(body.fields())
         && let Some(holder) = own_workers(call, identity)?.holder(&path).await?

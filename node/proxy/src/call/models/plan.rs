@@ -2,7 +2,7 @@
 
 use crate::call::body::buffer::Limits;
 use crate::call::body::{self, BODY_MAX};
-use crate::llm::fields::{self, Fields};
+use crate::llm::fields::{self, Fields, Reading};
 use crate::llm::route::Route;
 use crate::llm::table::Subject;
 use http::header::CONTENT_LENGTH;
@@ -60,7 +60,11 @@ pub(super) fn needs_body(facts: Facts<'_>, has_choice: impl FnOnce() -> bool) ->
         has_body,
         ..
     } = facts;
-    if !facts.is_plain || facts.fields.is_some() || facts.model_list().is_some() {
+    if !facts.is_plain
+        || has_body && route.subject().is_file()
+        || facts.fields.is_some()
+        || facts.model_list().is_some()
+    {
         return None;
     }
     let subject = route.subject();
@@ -116,8 +120,11 @@ impl<'a> Facts<'a> {
 
     /// Whether the request may go to a worker that lacks its model.
     fn is_exempt(self) -> bool {
-        self.route.subject() == Subject::Upload
-            || self.is_plain && self.mode == Mode::Auto && self.route.is_management()
+        if self.route.subject().is_file() {
+            self.mode != Mode::Declared || !self.route.is_management()
+        } else {
+            self.is_plain && self.mode == Mode::Auto && self.route.is_management()
+        }
     }
 
     fn uses(self) -> Uses {
@@ -145,7 +152,7 @@ impl<'a> Facts<'a> {
             _ if is_hidden => Uses::Unknown,
             Some(model) => Uses::Model(model),
             None if route.runs_nothing() && !has_body && !self.is_upgrade => Uses::Nothing,
-            None if route.changes_object() && !fields.is_unreadable => Uses::Nothing,
+            None if route.changes_object() && fields.reading == Reading::Complete => Uses::Nothing,
             None => Uses::Unknown,
         }
     }

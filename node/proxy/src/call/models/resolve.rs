@@ -60,6 +60,15 @@ pub(crate) fn any_openai(catalog: &Catalog, caller: &Caller) -> bool {
     callable(catalog, caller).any(|one| versions(catalog, one.id).next().is_some())
 }
 
+/// The caller's function with `--api openai`, own or shared, if it has exactly one.
+pub(crate) fn only_openai(catalog: &Catalog, caller: &Caller) -> Option<FunctionId> {
+    let mut all =
+        callable(catalog, caller).filter(|one| versions(catalog, one.id).next().is_some());
+    all.next()
+        .filter(|_| all.next().is_none())
+        .map(|one| one.id)
+}
+
 /// The base name of a model that one of these versions declares, lists or remembers.
 pub(crate) fn known_name(
     catalog: &Catalog,

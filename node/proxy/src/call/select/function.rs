@@ -25,6 +25,8 @@ pub(crate) enum Destination<'a> {
     Host(&'a str),
     /// The function of the request's `model`, or of its stored object.
     Content,
+    /// The caller's only function with `--api openai`.
+    OnlyOpenai(FunctionId),
     /// The node lists the models, or describes one.
     Models(Option<&'a str>),
     /// The node mints a session token.
@@ -55,17 +57,37 @@ pub(crate) fn destination<'a>(
     {
         return Ok(Destination::Models(id));
     }
-    match only {
-        Some(function) => Ok(Destination::Id(function)),
-        None if is_plain && route.is_openai() => Ok(Destination::Content),
-        None if is_plain && may_be_json(request) && resolve::any_openai(catalog, caller) => {
-            Ok(Destination::Content)
+    let only_openai = || only_openai(request, head, caller, catalog).map(Destination::OnlyOpenai);
+    let found = match only {
+        Some(function) => Some(Destination::Id(function)),
+        None if !is_plain => None,
+        None if route.subject().is_file()
+            && let found @ Some(_) = only_openai() =>
+        {
+            found
         }
-        None => Err(Fault::NoFunctionId),
-    }
+        None if route.is_openai() => Some(Destination::Content),
+        None if may_be_json(request) && resolve::any_openai(catalog, caller) => {
+            Some(Destination::Content)
+        }
+        None => only_openai(),
+    };
+    found.ok_or(Fault::NoFunctionId)
 }
 
-/// Whether a request is a `POST` of JSON, or has a content type that curl and `fetch` send by default.
+/// The function of a plain request that names neither a function nor a model (C-API-6). An absorbed call has to name it, because
+/// `pontoon connect` would otherwise settle on one for all its calls.
+pub(crate) fn only_openai(
+    request: &request::Parts,
+    head: &Head<'_>,
+    caller: &Caller,
+    catalog: &Catalog,
+) -> Option<FunctionId> {
+    let is_for_node = head.absorb || request.uri.path().starts_with("/.pontoon/");
+    resolve::only_openai(catalog, caller).filter(|_| !is_for_node)
+}
+
+/// Whether a request has JSON, no content type, or one that curl and `fetch` send by default.
 fn may_be_json(request: &request::Parts) -> bool {
     let is_json = |value: &http::HeaderValue| {
         let value = value.to_str().unwrap_or_default().to_ascii_lowercase();
@@ -73,5 +95,5 @@ fn may_be_json(request: &request::Parts) -> bool {
         essence.ends_with("json")
             || matches!(essence, "application/x-www-form-urlencoded" | "text/plain")
     };
-    request.method == Method::POST && request.headers.get(CONTENT_TYPE).is_none_or(is_json)
+    request.headers.get(CONTENT_TYPE).is_none_or(is_json)
 }

@@ -133,7 +133,11 @@ pub(super) async fn authorize<J: SessionService>(
         return Ok(Selected::NeedsBody(Limits::Reject));
     }
     progress.use_json_errors_if(is_by_content && body.model().is_some());
-    let target = Target::of(destination, body.model().map(AsRef::as_ref));
+    let model = body
+        .fields()
+        .filter(|_| is_by_content)
+        .and_then(|fields| call.route.model(fields));
+    let target = Target::of(destination, model.as_deref());
     let known = cached
         .zip(target)
         .and_then(|(cached, target)| cached.terms(head, target));
@@ -203,7 +207,7 @@ async fn look_up<J: SessionService>(
     let cx = call.cx;
     let caller = &identity.caller;
     let (function, holder) = match destination {
-        Destination::Id(id) => (id, None),
+        Destination::Id(id) | Destination::OnlyOpenai(id) => (id, None),
         Destination::Name(name) => (
             cx.in_catalog(|catalog| function_name::by_name(catalog, caller, name))
                 .await?,
@@ -221,7 +225,10 @@ async fn look_up<J: SessionService>(
         Destination::Mint => return Err(Fault::Internal.into()),
     };
     progress.log.function = Some(function);
-    let is_by_content = destination == Destination::Content;
+    let is_by_content = matches!(
+        destination,
+        Destination::Content | Destination::OnlyOpenai(_)
+    );
     let version = call.head.version?;
     let admit = |catalog: &Catalog| {
         admit::admit_to_sessions(
