@@ -1,20 +1,25 @@
-//! Finds the function of a request that names none, by its model (C-API-1, C-MOD-5) or its stored object (C-OBJ-1).
+//! Finds the function of a request that names none, by its model (C-API-1, C-MOD-5) or its stored object (C-OBJ-1). Also responds to
+//! `GET /v1/models`, which resolves names in the same way.
 
 use super::ask::{self, Pool};
+use super::list::{self, Entry};
 use super::memory::Holder;
-use super::{list, resolve};
+use super::resolve;
 use crate::auth::identity::Caller;
 use crate::call::Call;
 use crate::call::authenticate::Identity;
 use crate::call::body::{self, Body};
 use crate::call::select::admit;
 use crate::call::select::function::only_openai;
-use crate::call::stop::CallError;
+use crate::call::stop::{CallError, Stop};
+use crate::llm::table::Class;
 use crate::session::SessionService;
 use http::Method;
+use percent_encoding::percent_decode_str;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::FunctionId;
 use pontoon_raft::catalog::command::Function;
+use std::convert::Infallible;
 
 const COMPRESSED: &str = "the body is compressed, so its model can't be read; send it uncompressed, or name the function in the \
                           function-id header or the host, or use a key for one function";
@@ -63,6 +68,16 @@ async fn of_model<J: SessionService>(
 ) -> Result<FunctionId, CallError> {
     let caller = &identity.caller;
     let answered = || call.cx.objects.function_of(caller, model);
+    let catalog = call.cx.catalog.state();
+    // That function's own lookup asks the workers. A linearizable read would make each such call depend on a quorum.
+    if call.route.class() == Some(Class::Run)
+        && resolve::function(&catalog, caller, model, answered).is_err()
+        && !resolve::is_claimed(&catalog, caller, model)
+        && let Some(function) = resolve::only_auto(&catalog, caller)
+        && resolve::servers_decide(resolve::versions(&catalog, function))
+    {
+        return Ok(function);
+    }
     match call
         .cx
         .in_catalog(|catalog| resolve::function(catalog, caller, model, answered))
@@ -84,6 +99,44 @@ async fn of_model<J: SessionService>(
         return Ok(holder.function);
     }
     Err(list::not_found(&catalog, caller, None, model))
+}
+
+/// Responds with the models of one function or of all, or describes the one with this id.
+pub(in crate::call) async fn list<J: SessionService>(
+    call: &Call<'_, J>,
+    identity: &Identity,
+    of: Option<FunctionId>,
+    id: Option<&str>,
+) -> Result<Infallible, Stop> {
+    let name = id
+        .map(|id| percent_decode_str(id).decode_utf8())
+        .transpose();
+    let name = name.map_err(|_| Fault::FunctionNotFound)?;
+    let listed = call.cx.in_catalog(|catalog| {
+        list::models(catalog, &identity.caller, of, name.as_deref(), call.parts)
+    });
+    let response = match (listed.await, name.as_deref()) {
+        // A call would reach a worker that lists it now.
+        (Err(fault @ Fault::FunctionNotFound), Some(name)) => {
+            let mut pool = own_workers(call, identity)?;
+            pool.candidates
+                .retain(|one| of.is_none_or(|id| one.terms.function.id == id));
+            let holder = pool.listing(name).await?.ok_or(fault)?;
+            let catalog = call.cx.catalog.state();
+            let function = catalog.function(holder.function).ok_or(fault)?;
+            list::describe_one(
+                &catalog,
+                Entry {
+                    name,
+                    function,
+                    listed: None,
+                },
+                call.parts,
+            )
+        }
+        (response, _) => response?,
+    };
+    Err(Stop::Respond(Box::new(response)))
 }
 
 /// Only the tenant's own workers may learn its object ids, and only they are asked for new models.

@@ -1,76 +1,47 @@
 //! Lists the models that a caller can call: for `GET /v1/models` (C-API-4, C-MOD-2), and for the error about an unknown one.
 
-use super::resolve::{callable, claimants, versions};
+use super::plan::Uses;
+use super::resolve::{self, callable, claimants, versions};
 use crate::auth::identity::Caller;
+use crate::call::local;
 use crate::call::select::function_name;
-use crate::call::stop::{CallError, Stop};
-use crate::call::{Call, local};
-use crate::session::SessionService;
+use crate::call::stop::CallError;
 use bytes::Bytes;
 use http::{Response, StatusCode, request};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::FunctionId;
-use pontoon_raft::catalog::command::Function;
+use pontoon_raft::catalog::command::{Function, Version, VersionState};
 use pontoon_raft::catalog::{Catalog, Claim, Models, base_name};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The maximum number of names in an error message. The rest are only counted.
 const NAMED_MAX: usize = 50;
 
 /// A name that a caller can use as `model`.
 #[derive(Clone, Copy)]
-struct Entry<'a> {
-    name: &'a str,
-    function: &'a Function,
+pub(super) struct Entry<'a> {
+    pub(super) name: &'a str,
+    pub(super) function: &'a Function,
     /// The worker's JSON object, if a worker has listed it.
-    listed: Option<&'a str>,
+    pub(super) listed: Option<&'a str>,
 }
 
-/// Responds with the models of one function or of all, or describes one if `id` is set.
-pub(in crate::call) async fn respond<J: SessionService>(
-    call: &Call<'_, J>,
-    caller: &Caller,
-    of: Option<FunctionId>,
-    id: Option<&str>,
-) -> Stop {
-    let list = call
-        .cx
-        .in_catalog(|catalog| models(catalog, caller, of, id, call.parts));
-    list.await
-        .map_or_else(Stop::from, |response| Stop::Respond(Box::new(response)))
-}
-
-fn models(
+/// Lists the models of one function or of all, or describes one if `id` is set.
+pub(super) fn models(
     catalog: &Catalog,
     caller: &Caller,
     of: Option<FunctionId>,
     id: Option<&str>,
     request: &request::Parts,
 ) -> Result<Response<Bytes>, Fault> {
-    let is_anthropic = request.headers.contains_key("anthropic-version");
+    let is_anthropic = is_anthropic(request);
     let entries = entries(catalog, caller, of);
-    if let Some(id) = id {
-        let name = percent_encoding::percent_decode_str(id).decode_utf8();
-        let name = name.map_err(|_| Fault::FunctionNotFound)?;
-        let is_meant =
-            |one: &&Entry<'_>| one.listed.is_some() && base_name(one.name) == base_name(&name);
-        let exact = entries.iter().find(|one| one.name == name);
-        // A function's id works as a model too, but is not listed.
-        let by_id = || {
-            let id = function_name::by_model(catalog, caller, &name)?.ok()?;
-            let function = catalog.function(id)?;
-            let is_listed = |one: &Entry<'_>| one.function.id == id && one.listed.is_none();
-            entries.iter().any(is_listed).then_some(Entry {
-                name: &name,
-                function,
-                listed: None,
-            })
-        };
-        let entry = exact.or_else(|| entries.iter().find(is_meant)).copied();
-        let entry = entry.or_else(by_id).ok_or(Fault::FunctionNotFound)?;
-        let model = describe(catalog, entry, is_anthropic);
-        return Ok(local::json(StatusCode::OK, &model));
+    if let Some(name) = id {
+        let exact = entries.iter().find(|one| one.name == name).copied();
+        let entry = exact.map_or_else(|| resolved(catalog, caller, of, name), Ok)?;
+        return Ok(describe_one(catalog, entry, request));
     }
     let data = entries
         .iter()
@@ -82,6 +53,53 @@ fn models(
         list["last_id"] = entries.last().map(|one| one.name).into();
     }
     Ok(local::json(StatusCode::OK, &list))
+}
+
+fn is_anthropic(request: &request::Parts) -> bool {
+    request.headers.contains_key("anthropic-version")
+}
+
+/// The entry of a name that is not listed, but by which a call would be routed.
+fn resolved<'a>(
+    catalog: &'a Catalog,
+    caller: &Caller,
+    of: Option<FunctionId>,
+    name: &'a str,
+) -> Result<Entry<'a>, Fault> {
+    let id = of.map_or_else(|| resolve::function(catalog, caller, name, || None), Ok)?;
+    let function = resolve::callable(catalog, caller)
+        .any(|one| one.id == id)
+        .then(|| catalog.function(id));
+    let function = function.flatten().ok_or(Fault::FunctionNotFound)?;
+    let is_named = function_name::by_model(catalog, caller, name) == Some(Ok(id));
+    // A version without `--models` takes any name, but knows only those of its function.
+    let knows_names = |one: &&Arc<Version>| {
+        one.state == VersionState::Active && (is_named || catalog.models(one.id).is_some())
+    };
+    let versions = Vec::from_iter(catalog.versions_of(id).filter(knows_names).cloned());
+    let found = resolve::workers(catalog, caller, &versions, &Uses::Model(name.into()))?;
+    let listed = found.model.and_then(|model| {
+        found
+            .versions
+            .iter()
+            .find_map(|one| catalog.models(one.id)?.find(&model))
+    });
+    Ok(Entry {
+        name,
+        function,
+        listed: listed.map(|model| &*model.entry),
+    })
+}
+
+pub(super) fn describe_one(
+    catalog: &Catalog,
+    entry: Entry<'_>,
+    request: &request::Parts,
+) -> Response<Bytes> {
+    local::json(
+        StatusCode::OK,
+        &describe(catalog, entry, is_anthropic(request)),
+    )
 }
 
 fn describe(catalog: &Catalog, entry: Entry<'_>, is_anthropic: bool) -> Value {

@@ -5,7 +5,7 @@
 
 mod ask;
 pub(super) mod by_content;
-pub(super) mod list;
+mod list;
 pub(super) mod memory;
 mod plan;
 pub(super) mod resolve;
@@ -27,6 +27,7 @@ use plan::{Facts, Mode, Plan, Uses};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Dialect;
 use pontoon_proto::id::WorkerId;
+use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::Version;
 use std::sync::Arc;
 
@@ -105,15 +106,13 @@ pub(super) async fn narrow<J: SessionService>(
                     Box::pin(narrower.pool(&selection.terms.versions).listing(&model)).await?,
                 )
             }
-            Plan::ListModels(id) => {
-                return Err(Box::pin(list::respond(
-                    call,
-                    &identity.caller,
-                    Some(selection.terms.function.id),
-                    id,
-                ))
-                .await);
-            }
+            Plan::ListModels(id) => match Box::pin(by_content::list(
+                call,
+                identity,
+                Some(selection.terms.function.id),
+                id,
+            ))
+            .await? {},
         }
         if facts.is_plain
             && let Some(path) = call.route.object(body.fields())
@@ -214,9 +213,15 @@ impl<'a, J: SessionService> Narrower<'a, J> {
         let cx = self.call.cx;
         let caller = &self.identity.caller;
         let terms = &self.selection.terms;
-        let resolved =
-            cx.in_catalog(|catalog| resolve::workers(catalog, caller, &terms.versions, uses));
-        match (resolved.await, uses) {
+        let resolve = |catalog: &Catalog| resolve::workers(catalog, caller, &terms.versions, uses);
+        let resolved = match (resolve(&cx.catalog.state()), uses) {
+            (Err(Fault::FunctionNotFound), Uses::Model(model)) if self.servers_decide() => {
+                return Ok(Box::pin(self.prefer_listing(Narrowed::any(terms), model)).await?);
+            }
+            (Err(Fault::FunctionNotFound), _) => Box::pin(cx.in_catalog(resolve)).await,
+            (resolved, _) => resolved,
+        };
+        match (resolved, uses) {
             (Ok(resolve::Resolved { versions, model }), _) => {
                 let eligible = model.clone().map_or(Eligible::All, Eligible::WithModel);
                 Ok(Narrowed {
@@ -242,6 +247,26 @@ impl<'a, J: SessionService> Narrower<'a, J> {
             (Err(fault @ Fault::NoModel), _) => Err(CallError::with_detail(fault, NEEDS_MODEL)),
             (Err(fault), _) => Err(fault.into()),
         }
+    }
+
+    fn servers_decide(&self) -> bool {
+        let catalog = self.call.cx.catalog.state();
+        let all = self
+            .selection
+            .terms
+            .versions
+            .iter()
+            .map(|one| catalog.models(one.id).map(AsRef::as_ref));
+        self.call.route.class() == Some(Class::Run) && resolve::servers_decide(all)
+    }
+
+    /// Narrows to the workers that list a model now, if any does.
+    async fn prefer_listing(&self, narrowed: Narrowed, model: &str) -> Result<Narrowed, Fault> {
+        if !has_choice(self.call, self.selection, &narrowed.versions) {
+            return Ok(narrowed);
+        }
+        let holder = self.pool(&narrowed.versions).listing(model).await?;
+        Ok(narrowed.held_by(holder))
     }
 
     /// Narrows to those workers of an object that may have the call's model. Some servers would run their own model instead.

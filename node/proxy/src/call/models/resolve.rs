@@ -8,7 +8,7 @@ use crate::llm::lists;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{FunctionId, TenantId};
 use pontoon_raft::catalog::command::{Api, Function, Version, VersionState};
-use pontoon_raft::catalog::{Catalog, Claim, Models, base_name};
+use pontoon_raft::catalog::{Catalog, Claim, Model, Models, base_name};
 use std::sync::Arc;
 
 /// The models of each version with `--api openai` that takes calls.
@@ -250,4 +250,24 @@ pub(super) fn workers(
             model,
         })
         .ok_or(fault)
+}
+
+/// Whether the servers decide about a name that nobody claims: they all list the same models, and no other is remembered (C-MOD-8).
+pub(super) fn servers_decide<'a>(all: impl Iterator<Item = Option<&'a Models>>) -> bool {
+    let mut first: Option<&[Model]> = None;
+    for models in all {
+        let Some(models) = models
+            .filter(|models| models.only().is_empty() && models.remembered().next().is_none())
+        else {
+            return false;
+        };
+        for list in models.workers().filter_map(|worker| models.list(worker)) {
+            let Some(list) = list else { return false };
+            let names = |list: &'a [Model]| list.iter().map(|model| base_name(&model.id));
+            if !names(first.get_or_insert(list)).eq(names(list)) {
+                return false;
+            }
+        }
+    }
+    first.is_some()
 }

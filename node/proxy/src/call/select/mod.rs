@@ -19,7 +19,7 @@ use super::authenticate::{Identity, identify};
 use super::body::Body;
 use super::body::buffer::Limits;
 use super::cached_auth::{CachedAuth, Target};
-use super::models::{self, by_content, list};
+use super::models::{self, by_content};
 use super::progress::Progress;
 use super::stop::{CallError, Reason, Stop};
 use crate::auth::identity::Caller;
@@ -220,7 +220,7 @@ async fn look_up<J: SessionService>(
         ),
         Destination::Content => by_content::function(call, identity, body).await?,
         Destination::Models(id) => {
-            return Err(list::respond(call, caller, caller.only_function(), id).await);
+            match by_content::list(call, identity, caller.only_function(), id).await? {}
         }
         Destination::Mint => return Err(Fault::Internal.into()),
     };
