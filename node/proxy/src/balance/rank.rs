@@ -142,7 +142,7 @@ impl Order {
 }
 
 /// A worker's score for an affinity (rendezvous hashing). The highest wins, and removing a worker doesn't reorder the others.
-pub(super) fn score(affinity: u64, worker: WorkerId) -> u64 {
+pub(crate) fn score(affinity: u64, worker: WorkerId) -> u64 {
     let (high, low) = worker.0.as_u64_pair();
     mix(mix(affinity ^ high) ^ low)
 }

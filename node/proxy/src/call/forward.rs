@@ -8,7 +8,9 @@ use super::authenticate::Identity;
 use super::body::Body;
 use super::connection::Joining;
 use super::exchange::{End, Exchange};
-use super::models::by_content;
+use super::models::ask::Candidate;
+use super::models::memory::Pull;
+use super::models::{Narrowed, by_content};
 use super::progress::Progress;
 use super::retry::{self, Decision, Delivery, FailedAttempt, Failover, Target};
 use super::rewrite::grpc_web::GrpcWeb;
@@ -59,12 +61,15 @@ pub(super) struct Prepared<M: SessionHandle> {
     request: CallRequest,
     wanted: Wanted,
     pub(super) caller: Caller,
-    source: CredentialSource,
+    pub(super) source: CredentialSource,
     pub(super) terms: Terms,
     is_by_content: bool,
     pub(super) is_openai_only: bool,
     is_buffered: bool,
     has_model: bool,
+    _pull: Option<Pull>,
+    /// The workers that make the same change.
+    pub(super) others: Vec<Candidate>,
 }
 
 impl<M: SessionHandle> Prepared<M> {
@@ -72,6 +77,7 @@ impl<M: SessionHandle> Prepared<M> {
         acquired: Acquired<M>,
         identity: Identity,
         selection: Selection,
+        narrowed: Narrowed,
         body: &Body,
     ) -> Self {
         Self {
@@ -85,6 +91,8 @@ impl<M: SessionHandle> Prepared<M> {
             is_openai_only: selection.is_openai_only,
             is_buffered: body.fields().is_some(),
             has_model: body.model().is_some(),
+            _pull: narrowed.pull,
+            others: narrowed.others,
         }
     }
 }
@@ -438,7 +446,10 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
         if exchange.attempts == 0 && !prepared.is_buffered && parts.headers.contains_key(EXPECT) {
             exchange.responder.send_continue();
         }
-        let is_watched = !prepared.request.unslotted && !is_grpc_probe(parts.uri.path());
+        // The wait for other workers is no stall of this one.
+        let is_watched = !prepared.request.unslotted
+            && exchange.others.is_none()
+            && !is_grpc_probe(parts.uri.path());
         let watched = is_watched.then(|| Watched {
             model: prepared.request.model.clone(),
             is_in_session: !matches!(prepared.located.backend, Backend::Stateless(_)),

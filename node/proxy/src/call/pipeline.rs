@@ -11,7 +11,7 @@
 //!
 //! Any step may end the call with a [`Stop`] instead.
 
-use super::authenticate::authenticate;
+use super::authenticate::{Identity, authenticate};
 use super::body::{self, Body};
 use super::exchange::Exchange;
 use super::forward::{self, Prepared};
@@ -52,7 +52,25 @@ pub(super) async fn run<J: SessionService>(
             Err(stop) => return progress.stop(call, exchange, stop),
         }
     };
-    forward::run(call, exchange, draining, progress, &mut prepared).await
+    if prepared.others.is_empty() {
+        return forward::run(call, exchange, draining, progress, &mut prepared).await;
+    }
+    let identity = Identity {
+        caller: prepared.caller.clone(),
+        source: prepared.source,
+        cached: None,
+    };
+    let others = Box::pin(models::change_others(
+        call,
+        identity,
+        std::mem::take(&mut prepared.others),
+        exchange,
+    ));
+    tokio::select! {
+        biased;
+        ending = Box::pin(forward::run(call, exchange, draining, progress, &mut prepared)) => ending,
+        never = others => match never {},
+    }
 }
 
 /// Runs the steps before forwarding. They are repeated only if the call's versions or its chosen worker change while it waits.
@@ -147,7 +165,9 @@ async fn prepare<J: SessionService>(
             }
             Err(stop) => return Err(stop),
         };
-        let mut prepared = Box::new(Prepared::new(acquired, identity, selection, &body));
+        let mut prepared = Box::new(Prepared::new(
+            acquired, identity, selection, narrowed, &body,
+        ));
         let version = prepared.located.version;
         if !prepared
             .terms

@@ -19,9 +19,11 @@ pub(crate) struct Fields {
     pub(crate) model: Option<Arc<str>>,
     pub(crate) previous: Option<String>,
     pub(crate) input_file: Option<String>,
-    /// Ollama's older field for a model, and that of the original in a copy.
+    /// Ollama's older field for a model, and that of the original in a copy or a creation.
     pub(crate) name: Option<String>,
     pub(crate) source: Option<String>,
+    /// A creation names files that were uploaded before.
+    pub(crate) has_uploads: bool,
     /// Only read from chat requests.
     pub(crate) prompt: Option<Prompt>,
     pub(crate) reading: Reading,
@@ -55,7 +57,7 @@ impl Fields {
             "input_file_id" => |fields| &mut fields.input_file,
             // Ollama uses the last one, in any letter case.
             _ if name.eq_ignore_ascii_case("name") => |fields| &mut fields.name,
-            "source" => |fields| &mut fields.source,
+            "source" | "from" => |fields| &mut fields.source,
             _ => return None,
         })
     }
@@ -156,9 +158,10 @@ impl<'de> Visitor<'de> for Request<'de> {
                 name == FIELD,
                 Fields::optional(name),
                 Field::of(body, name),
+                matches!(name, "files" | "adapters"),
             )
         };
-        while let Some((is_model, is_exact, optional, field)) =
+        while let Some((is_model, is_exact, optional, field, is_uploads)) =
             fields.next_key_seed(Text(compare))?
         {
             if let Some(optional) = optional {
@@ -166,6 +169,8 @@ impl<'de> Visitor<'de> for Request<'de> {
                 let value = fields.next_value::<&RawValue>()?.get();
                 let value = Some(value).filter(|value| value.len() <= 8 * MODEL_NAME_MAX);
                 *optional(&mut found) = value.and_then(|value| serde_json::from_str(value).ok());
+            } else if is_uploads {
+                found.has_uploads |= fields.next_value::<&RawValue>()?.get().contains(':');
             } else if !is_model && let Some(prompt) = &mut prompt {
                 prompt.read(body, field, &mut fields)?;
                 prompt.bytes = body.len() as u32;

@@ -142,9 +142,33 @@ impl<'a> Route<'a> {
 
     /// The model that the request names, in any field of its API.
     pub(crate) fn model(self, fields: &Fields) -> Option<Arc<str>> {
-        let other = fields.name.as_deref().or(fields.source.as_deref());
-        let other = other.filter(|_| self.subject() == Subject::Installed);
+        let other = match self.subject() {
+            Subject::Installed => fields.name.as_deref().or(fields.source.as_deref()),
+            Subject::Base if let Some(base) = self.base(fields) => return Some(base.into()),
+            Subject::Base => fields.name.as_deref(),
+            _ => None,
+        };
         fields.model.clone().or_else(|| other.map(Arc::from))
+    }
+
+    /// The installed model that a new one is made from. Uploads come first, because a server can pull a base that it lacks.
+    pub(crate) fn base(self, fields: &Fields) -> Option<&str> {
+        fields
+            .source
+            .as_deref()
+            .filter(|_| self.subject() == Subject::Base && !fields.has_uploads)
+    }
+
+    /// A path whose `GET` succeeds at the servers that have this route, if only some kinds of server may have it.
+    pub(crate) fn server_test(self) -> Option<&'a str> {
+        let row = self.row?;
+        let is_read =
+            matches!(row.class, Class::Read | Class::List(_)) && row.subject == Subject::Model;
+        if is_read && !row.path.ends_with('*') {
+            Some(self.request.uri.path())
+        } else {
+            (row.path.starts_with("/api/") && row.class != Class::Run).then_some("/api/version")
+        }
     }
 
     /// Whether no server finds a model in a request in which [`Self::model`] finds none.

@@ -54,6 +54,8 @@ pub(crate) enum Subject {
     Conversation,
     /// An installed model, in `model`, `name` or `source`.
     Installed,
+    /// The installed model in `from`, or else the user's uploads.
+    Base,
     /// The file in `input_file_id`.
     InputFile,
     /// The object in the path.
@@ -109,7 +111,7 @@ impl Methods {
 
 use Access::{Managed, ManagedMethods, Private};
 use Methods::{Any, Delete, Get, NotGet, Post, WebSocket};
-use Subject::{Conversation, File, InputFile, Installed, Object, Upload};
+use Subject::{Base, Conversation, File, InputFile, Installed, Object, Upload};
 
 /// The first row that matches a request applies.
 pub(super) static TABLE: &[Row] = &[
@@ -162,6 +164,20 @@ pub(super) static TABLE: &[Row] = &[
     read("/health"),
     read("/version"),
     read("/api/version"),
+    read("/v1/health"),
+    read("/ping"),
+    read("/props"),
+    read("/models"),
+    read("/lora-adapters"),
+    read("/model_info"),
+    read("/get_model_info"),
+    read("/api/status"),
+    read("/api/v0/models"),
+    read("/api/v1/models"),
+    read("/metrics").only(Managed),
+    read("/slots").only(Managed),
+    read("/server_info").only(Managed),
+    read("/get_server_info").only(Managed),
     list("/v1/models", List::Models),
     list("/v1/models/*", List::Models),
     list("/api/tags", List::Installed),
@@ -189,17 +205,19 @@ pub(super) static TABLE: &[Row] = &[
     change(Post, "/v1/uploads/{id}/complete").about(Upload),
     change(Post, "/v1/uploads/{id}/cancel").about(Upload),
     // Ollama's models.
-    row(Post, "/api/pull", Class::ChangeModel(ModelChange::Pull)).only(Managed),
+    row(Post, "/api/pull", Class::ChangeModel(ModelChange::Pull))
+        .about(Installed)
+        .only(Managed),
     row(Any, "/api/delete", Class::ChangeModel(ModelChange::Delete))
         .about(Installed)
         .only(Managed),
     change(Post, "/api/copy").about(Installed).only(Managed),
+    change(Post, "/api/push").about(Installed).only(Managed),
+    change(Post, "/api/create").about(Base).only(Managed),
     // Ollama's other management routes.
     managed("/api/blobs/*").about(Upload),
-    managed("/api/create"),
     managed("/api/experimental/web_*"),
     managed("/api/me"),
-    managed("/api/push"),
     managed("/api/signout"),
     managed("/api/user/*"),
     managed("/debug/pprof*"),
@@ -262,8 +280,6 @@ pub(super) static TABLE: &[Row] = &[
     managed("/kv_event_sources"),
     // vLLM and SGLang: diagnostics. Both serve their metrics at any path that starts with `/metrics`.
     managed("/metrics*"),
-    managed("/server_info"),
-    managed("/get_server_info"),
     managed("/load"),
     managed("/loads"),
     managed("/get_load"),
@@ -279,10 +295,9 @@ pub(super) static TABLE: &[Row] = &[
     managed("/remote_instance_transfer_engine_info"),
     managed("/get_remote_instance_transfer_engine_info"),
     // llama.cpp. `predict` runs the handler that its body names.
-    managed("/slots"),
     managed("/slots/*"),
-    managed("/models/load"),
-    managed("/models/unload"),
+    managed("/models/load").about(Installed),
+    managed("/models/unload").about(Installed),
     managed("/models/sse"),
     managed("/tools"),
     managed("/cors-proxy"),

@@ -110,7 +110,8 @@ fn apply<J: SessionService>(
         CallKind::Upgrade => false,
         CallKind::Grpc => is_health_or_reflection(call.parts.uri.path()),
         CallKind::Plain => {
-            call.is_probe && !body.exists
+            narrowed.pull.is_some()
+                || call.is_probe && !body.exists
                 || call.route.is_unslotted(body.exists)
                     && terms.interfaces.all(interface::is_openai)
                     && (!body.exists || body.fields().is_some())

@@ -3,6 +3,7 @@
 //! Both behave like an HTTP/2 stream: a source yields bytes and then trailers; a sink has capacity, accepts bytes, and can be
 //! reset. The other protocols approximate this as closely as they can.
 
+use super::joined::Joined;
 use super::stream_error::StreamError;
 use crate::call::fault;
 use crate::call::rewrite::grpc_web::{self, GrpcWeb};
@@ -47,6 +48,8 @@ pub(crate) enum Source {
     Buffered(Bytes, Option<Box<HeaderMap>>),
     /// A body whose beginning is in memory.
     Resumed(Box<Resumed>),
+    /// A response that ends once other workers are done.
+    Joined(Box<(Source, Joined)>),
 }
 
 pub(crate) struct Resumed {
@@ -142,7 +145,7 @@ impl Source {
         match self {
             Source::H2(stream) => stream.is_end_stream(),
             Source::H1(message) => message.body.is_end_stream() && message.trailers.is_none(),
-            Source::Raw(_) => false,
+            Source::Raw(_) | Source::Joined(_) => false,
             Source::Text(text, rest) => rest.is_empty() && text.is_end(),
             Source::Buffered(rest, trailers) => rest.is_empty() && trailers.is_none(),
             Source::Resumed(body) => body.read.is_empty() && body.rest.is_end(),
@@ -153,7 +156,7 @@ impl Source {
     pub(crate) fn has_window(&self) -> bool {
         match self {
             Source::H2(_) => true,
-            Source::H1(_) | Source::Raw(_) | Source::Buffered(..) => false,
+            Source::H1(_) | Source::Raw(_) | Source::Buffered(..) | Source::Joined(_) => false,
             Source::Text(text, _) => text.has_window(),
             Source::Resumed(body) => body.read.is_empty() && body.rest.has_window(),
         }
@@ -168,6 +171,15 @@ impl Source {
             Source::H2(stream) => stream.poll_data(cx).map_err(StreamError::from),
             Source::Buffered(rest, _) => {
                 Poll::Ready((!rest.is_empty()).then(|| Ok(rest.split_to(rest.len().min(SLICE)))))
+            }
+            Source::Joined(joined) => {
+                let (own, joined) = &mut **joined;
+                joined.poll_data(cx, |cx| {
+                    own.poll_data(cx).map_ok(|data| {
+                        own.release(data.len());
+                        data
+                    })
+                })
             }
             Source::Resumed(body) if body.read.is_empty() => body.rest.poll_data(cx),
             Source::Resumed(body) => {
@@ -237,6 +249,7 @@ impl Source {
                 Poll::Ready(Ok(trailers.take().map(|trailers| *trailers)))
             }
             Source::Text(text, _) => text.poll_trailers(cx),
+            Source::Joined(joined) => joined.0.poll_trailers(cx),
             Source::Resumed(body) => body.rest.poll_trailers(cx),
         }
     }
@@ -247,7 +260,7 @@ impl Source {
             Source::H2(stream) => Some(stream.flow_control().clone()),
             Source::Text(text, _) => text.flow_control(),
             Source::Resumed(body) => body.rest.flow_control(),
-            Source::H1(_) | Source::Raw(_) | Source::Buffered(..) => None,
+            Source::H1(_) | Source::Raw(_) | Source::Buffered(..) | Source::Joined(_) => None,
         }
     }
 
@@ -262,7 +275,7 @@ impl Source {
                 body.released -= again;
                 body.rest.release(len - again);
             }
-            Source::H1(_) | Source::Raw(_) | Source::Buffered(..) => {}
+            Source::H1(_) | Source::Raw(_) | Source::Buffered(..) | Source::Joined(_) => {}
         }
     }
 }

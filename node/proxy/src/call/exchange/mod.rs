@@ -14,6 +14,8 @@ pub(crate) mod body;
 mod failover;
 pub(crate) mod flow;
 pub(crate) mod interim;
+pub(crate) mod joined;
+mod others;
 pub(crate) mod pending_response;
 pub(crate) mod responder;
 pub(crate) mod stream_error;
@@ -34,6 +36,7 @@ use body::{Sink, Source};
 use bytes::{Bytes, BytesMut};
 use failover::FirstResponse;
 use flow::{Flow, Stop};
+use futures::FutureExt as _;
 use futures::future::Either;
 use h2::Reason;
 use h2::client::SendRequest;
@@ -83,6 +86,8 @@ pub(super) struct Exchange {
     /// An error response fails this attempt, and is kept in case no other worker does better.
     pub(super) keeps_errors: bool,
     first: Option<Box<FirstResponse>>,
+    /// The response ends once these workers are done too.
+    pub(super) others: Option<joined::Others>,
     /// The response's token counts are read.
     pub(super) reads_tokens: bool,
     /// Its model is read too, because the request's is unknown.
@@ -135,6 +140,7 @@ impl Exchange {
             has_stalled: false,
             keeps_errors: false,
             first: None,
+            others: None,
             reads_tokens: false,
             reads_model: false,
             held,
@@ -327,7 +333,9 @@ impl Exchange {
     /// Forwards a worker's response, unless the call is retried because of it.
     fn respond(&mut self, head: Response<()>, body: Source) -> impl Future<Output = End> + Send {
         if self.is_retried(&head) {
-            Either::Left(Box::pin(self.keep_response(head, body)))
+            Either::Left(self.keep_response(head, body).boxed())
+        } else if let Some(others) = self.others.take() {
+            Either::Left(self.respond_with_others(head, body, others).boxed())
         } else {
             Either::Right(self.answered(head, Bytes::new(), body))
         }

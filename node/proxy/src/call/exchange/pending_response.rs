@@ -4,7 +4,8 @@ use super::body::Source;
 use super::stream_error::StreamError;
 use crate::call::rewrite::request_head;
 use crate::io::pipe::{self, Reader};
-use crate::tunnel::{Lease, WorkerStream};
+use crate::tunnel::{Lease, StreamPermit, WorkerStream};
+use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::channel::mpsc;
 use futures::future::BoxFuture;
@@ -118,30 +119,41 @@ impl PendingResponse {
     }
 }
 
-/// Sends a request of the node's own, without a body. Returns the status of its response, and the body if `body_max` is not 0.
-pub(crate) async fn fetch(
+/// Sends a request of the node's own. The permit must outlive the response's body.
+pub(crate) async fn send(
     mut request: Request<()>,
+    body: Bytes,
     stream: WorkerStream,
-    body_max: usize,
-) -> Option<(StatusCode, Vec<u8>)> {
-    let (mut pending, _permit) = match stream {
+) -> Option<(Response<Source>, Option<StreamPermit>)> {
+    let (mut pending, permit) = match stream {
         WorkerStream::H2(worker, permit) => {
             let mut worker = worker.ready().await.ok()?;
-            let (response, _) = worker.send_request(request, true).ok()?;
+            let (response, mut sink) = worker.send_request(request, body.is_empty()).ok()?;
+            if !body.is_empty() {
+                sink.send_data(body, true).ok()?;
+            }
             (PendingResponse::over_h2(response), Some(permit))
         }
         WorkerStream::H1(lease) => {
             request_head::over_http1(&mut request);
-            let (mut writer, reader) = pipe::pipe();
-            writer.finish(None);
             (
-                PendingResponse::over_h1(lease, request.map(|()| reader)),
+                PendingResponse::over_h1(lease, request.map(|()| pipe::whole(body))),
                 None,
             )
         }
     };
     let response = std::future::poll_fn(|cx| pending.poll(cx, drop)).await;
-    let (parts, mut source) = response.ok()?.into_parts();
+    Some((response.ok()?, permit))
+}
+
+/// As [`send`] without a body. Returns the status of the response, and its body if `body_max` is not 0.
+pub(crate) async fn fetch(
+    request: Request<()>,
+    stream: WorkerStream,
+    body_max: usize,
+) -> Option<(StatusCode, Vec<u8>)> {
+    let (response, _permit) = send(request, Bytes::new(), stream).await?;
+    let (parts, mut source) = response.into_parts();
     let mut body = Vec::new();
     while body_max > 0
         && let Some(data) = std::future::poll_fn(|cx| source.poll_data(cx)).await

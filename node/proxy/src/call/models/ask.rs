@@ -3,6 +3,7 @@
 
 use super::memory::Holder;
 use crate::admission::{CallRequest, Eligible};
+use crate::balance::rank::score;
 use crate::call::Call;
 use crate::call::acquire::request;
 use crate::call::authenticate::Identity;
@@ -40,7 +41,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// After the first claim of an object, other workers get as long again for theirs, but at least this long.
 const CLAIM_WINDOW_MIN: Duration = Duration::from_millis(20);
 
-/// The timeout for all lists together. A hung worker delays each response to an unknown model by this much.
+/// The timeout for all workers together. A hung worker delays each response to an unknown model by this much.
 const LISTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum size of a merged list.
@@ -48,7 +49,7 @@ const MERGED_MAX: usize = 4 << 20;
 
 /// A worker that takes calls.
 #[derive(Clone)]
-pub(super) struct Candidate {
+pub(in crate::call) struct Candidate {
     /// The call's terms, for only the worker's version.
     pub(super) terms: Arc<Terms>,
     pub(super) worker: WorkerId,
@@ -103,9 +104,19 @@ pub(super) fn holder_of(candidates: &[&Candidate]) -> Option<Holder> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Query {
-    /// Any successful status claims the path.
-    Exists,
+    /// The statuses, until shortly after the first success.
+    First,
+    /// The statuses of all workers that respond in time.
+    All,
+    /// The same with their bodies.
     List,
+}
+
+pub(super) struct Listers<'a> {
+    /// The workers that list a model now.
+    pub(super) found: Vec<&'a Candidate>,
+    /// Those whose list could not be read in time.
+    pub(super) unknown: Vec<&'a Candidate>,
 }
 
 /// The workers that one call may ask.
@@ -128,18 +139,28 @@ impl<J: SessionService> Pool<'_, J> {
         if let Some(holder) = memory.holder(caller, path).filter(is_open) {
             return Ok(Some(holder));
         }
+        let (claimed, silent) = self.claimants(path, Query::First).await?;
+        let Some(holder) = holder_of(&claimed) else {
+            return Ok(holder_of(&silent).filter(|_| silent.len() == 1));
+        };
+        memory.set_holder(caller, path, holder.clone());
+        Ok(Some(holder))
+    }
+
+    /// The workers whose `GET` of a path succeeds, and those whose request fails.
+    async fn claimants(
+        &self,
+        path: &str,
+        query: Query,
+    ) -> Result<(Vec<&Candidate>, Vec<&Candidate>), Fault> {
         let mut claimed = Vec::new();
         let mut silent = Vec::new();
         let read = |one, response: Option<(StatusCode, Vec<u8>)>| match response {
             Some((status, _)) => claimed.extend(status.is_success().then_some(one)),
             None => silent.push(one),
         };
-        self.ask_each(path, Query::Exists, read).await?;
-        let Some(holder) = holder_of(&claimed) else {
-            return Ok(holder_of(&silent).filter(|_| silent.len() == 1));
-        };
-        memory.set_holder(caller, path, holder.clone());
-        Ok(Some(holder))
+        self.ask_each(path, query, read).await?;
+        Ok((claimed, silent))
     }
 
     /// The workers with `--models auto` that list a model now.
@@ -150,16 +171,51 @@ impl<J: SessionService> Pool<'_, J> {
                 .models(one.version())
                 .is_some_and(|models| models.only().is_empty())
         });
-        let mut found = Vec::new();
+        Ok(holder_of(&self.listers(model).await?.found))
+    }
+
+    pub(super) async fn listers(&self, model: &str) -> Result<Listers<'_>, Fault> {
+        let mut listers = Listers {
+            found: Vec::new(),
+            unknown: self.candidates.iter().collect(),
+        };
+        // Ollama ignores the case of names.
+        let is_meant = |name: String| base_name(&name).eq_ignore_ascii_case(base_name(model));
         let read = |one, response: Option<(StatusCode, Vec<u8>)>| {
-            if let Some((StatusCode::OK, body)) = response
-                && lists::names(&body).any(|name| base_name(&name) == base_name(model))
-            {
-                found.push(one);
+            match response {
+                Some((StatusCode::OK, body)) if lists::names(&body).any(is_meant) => {
+                    listers.found.push(one)
+                }
+                Some((StatusCode::OK | StatusCode::NOT_FOUND, _)) => {}
+                _ => return,
             }
+            listers.unknown.retain(|other| !std::ptr::eq(*other, one));
         };
         self.ask_each(lists::MODELS, Query::List, read).await?;
-        Ok(holder_of(&found))
+        Ok(listers)
+    }
+
+    /// Removes the workers of versions with a weight of 0, unless the call names its version.
+    pub(super) fn drop_unweighted(&mut self) {
+        let catalog = self.call.cx.catalog.state();
+        let is_named = matches!(self.call.head.version, Ok(Some(_)));
+        self.candidates.retain(|one| {
+            is_named || catalog.weight(one.terms.function.id, one.version()) != Some(0)
+        });
+    }
+
+    /// The worker that all nodes choose for a key, among those that have the call's route.
+    pub(super) async fn fixed(&mut self, key: &[u8]) -> Result<Option<&Candidate>, Fault> {
+        self.drop_unweighted();
+        let holder = match self.call.route.server_test() {
+            Some(path) if self.candidates.len() > 1 => self.claimants(path, Query::All).await?.0,
+            _ => Vec::new(),
+        };
+        let all = self.candidates.iter();
+        let able = all.filter(|one| {
+            holder.is_empty() || holder.iter().any(|other| other.worker == one.worker)
+        });
+        Ok(able.max_by_key(|one| score(crc32c::crc32c(key).into(), one.worker)))
     }
 
     /// Ollama's list at the call's path, for all workers; `None` if none has it. It may have an entry for each worker's copy.
@@ -211,7 +267,7 @@ impl<J: SessionService> Pool<'_, J> {
             .await
             .ok_or(Fault::RateExceeded)?;
         let began = clock::now();
-        let mut until = (query == Query::List).then(|| began + LISTS_TIMEOUT);
+        let mut until = (query != Query::First).then(|| began + LISTS_TIMEOUT);
         let mut waiting = self.candidates.iter().take(ASKED_MAX);
         let mut asked = FuturesUnordered::new();
         loop {

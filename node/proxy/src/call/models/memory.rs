@@ -23,7 +23,12 @@ pub struct Objects {
     answered: Mutex<Recent<FunctionId>>,
     /// The users with a lookup in flight, and possibly earlier ones.
     users: Mutex<BTreeMap<User, Weak<Semaphore>>>,
+    /// The workers with a pull that takes no slot, and possibly earlier ones.
+    pulls: Mutex<BTreeMap<WorkerId, Weak<()>>>,
 }
+
+/// The permit for a worker's one pull without a slot.
+pub(crate) type Pull = Arc<()>;
 
 impl Default for Objects {
     fn default() -> Self {
@@ -31,6 +36,7 @@ impl Default for Objects {
             found: Mutex::new(Recent::new(CACHED_MAX)),
             answered: Mutex::new(Recent::new(CACHED_MAX)),
             users: Mutex::default(),
+            pulls: Mutex::default(),
         }
     }
 }
@@ -60,6 +66,15 @@ impl Objects {
 
     pub(super) fn set_function_of(&self, caller: &Caller, model: &str, function: FunctionId) {
         self.answered.lock().put(model_key(caller, model), function);
+    }
+
+    /// `None` if the worker has such a pull already.
+    pub(super) fn begin_pull(&self, worker: WorkerId) -> Option<Pull> {
+        let mut pulls = self.pulls.lock();
+        pulls.retain(|_, pull| pull.strong_count() > 0);
+        let pull = (!pulls.contains_key(&worker)).then(Pull::default)?;
+        pulls.insert(worker, Arc::downgrade(&pull));
+        Some(pull)
     }
 
     pub(super) fn limit_of(&self, user: User) -> Arc<Semaphore> {

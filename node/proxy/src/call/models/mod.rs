@@ -2,9 +2,11 @@
 //!
 //! The [`plan`] decides how. [`resolve`] gives a name its meaning in the catalog, and for anything newer the node has to [`ask`] the
 //! workers, whose responses stay in its [`memory`]. The same parts find a function [`by_content`], and [`list`] the models.
+//! A pull or a deletion happens [`everywhere`].
 
-mod ask;
+pub(super) mod ask;
 pub(super) mod by_content;
+mod everywhere;
 mod list;
 pub(super) mod memory;
 mod plan;
@@ -13,22 +15,24 @@ pub(super) mod resolve;
 use super::authenticate::Identity;
 use super::body::buffer::Limits;
 use super::body::{self, Body};
+use super::exchange::Exchange;
 use super::select::admit::Terms;
 use super::select::selection::Selection;
 use super::stop::{CallError, Stop};
 use super::{Call, local};
 use crate::admission::Eligible;
-use crate::llm::table::{Class, List, ModelChange};
+use crate::llm::table::{Class, ModelChange};
 use crate::session::SessionService;
-use ask::Pool;
-use http::{Method, StatusCode};
-use memory::Holder;
-use plan::{Facts, Mode, Plan, Uses};
+use ask::{Candidate, Pool, holder_of};
+use http::StatusCode;
+use memory::{Holder, Pull};
+use plan::{ByCatalog, ByWorkers, Facts, Mode, Plan, Uses};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Dialect;
 use pontoon_proto::id::WorkerId;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::Version;
+use std::convert::Infallible;
 use std::sync::Arc;
 
 const COMPRESSED_FOR_LIST: &str =
@@ -43,6 +47,10 @@ pub(super) struct Narrowed {
     pub(super) eligible: Eligible,
     /// Its model, as the workers list it.
     pub(super) model: Option<Arc<str>>,
+    /// It is a pull that takes no slot while this exists.
+    pub(super) pull: Option<Pull>,
+    /// The workers that must make the same change as its own.
+    pub(super) others: Vec<Candidate>,
 }
 
 impl Narrowed {
@@ -51,6 +59,8 @@ impl Narrowed {
             versions: terms.versions.clone(),
             eligible: Eligible::All,
             model: None,
+            pull: None,
+            others: Vec::new(),
         }
     }
 
@@ -91,22 +101,11 @@ pub(super) async fn narrow<J: SessionService>(
     let mut narrowed = Narrowed::any(&selection.terms);
     // The lookups are boxed, because most calls don't need their memory.
     if let Some(facts) = facts(call, &selection.terms, body) {
-        if let Some(Class::List(list @ (List::Installed | List::Loaded))) = call.route.class()
-            && call.parts.method == Method::GET
-            && !facts.has_body
-            && !facts.is_upgrade
-        {
-            Box::pin(narrower.merge_lists(list == List::Loaded)).await?;
-        }
-        match plan::plan(facts) {
-            Plan::Any => {}
-            Plan::ByModel(uses) => narrowed = narrower.by_model(&uses).await?,
-            Plan::Installed(model) => {
-                narrowed = narrowed.held_by(
-                    Box::pin(narrower.pool(&selection.terms.versions).listing(&model)).await?,
-                )
-            }
-            Plan::ListModels(id) => match Box::pin(by_content::list(
+        let Plan { catalog, workers } = plan::plan(facts);
+        match catalog {
+            ByCatalog::Any => {}
+            ByCatalog::Model(uses) => narrowed = narrower.by_model(&uses).await?,
+            ByCatalog::ListModels(id) => match Box::pin(by_content::list(
                 call,
                 identity,
                 Some(selection.terms.function.id),
@@ -114,15 +113,34 @@ pub(super) async fn narrow<J: SessionService>(
             ))
             .await? {},
         }
-        if facts.is_plain
-            && let Some(path) = call.route.object(body.fields())
-        {
-            narrowed = Box::pin(narrower.by_object(narrowed, &path)).await?;
+        if workers != ByWorkers::Any {
+            narrowed = Box::pin(narrower.by_workers(narrowed, workers)).await?;
         }
     }
     match selection.chosen {
         Some(worker) => Ok(Box::pin(narrower.to_chosen(narrowed, worker)).await?),
         None => Ok(narrowed),
+    }
+}
+
+/// Returns a future that makes the call's change on the other workers, and reports to its exchange. It never ends.
+pub(super) fn change_others<'a, J: SessionService>(
+    call: &'a Call<'a, J>,
+    identity: Identity,
+    candidates: Vec<Candidate>,
+    exchange: &mut Exchange,
+) -> impl Future<Output = Infallible> + use<'a, J> {
+    let (body, done) = exchange.join();
+    async move {
+        if let Some(Class::ChangeModel(change)) = call.route.class() {
+            let pool = Pool {
+                call,
+                identity: &identity,
+                candidates,
+            };
+            let _or_ended = done.send(everywhere::change(&pool, change, body).await);
+        }
+        std::future::pending().await
     }
 }
 
@@ -197,16 +215,47 @@ impl<'a, J: SessionService> Narrower<'a, J> {
         }
     }
 
-    /// Responds with the lists of all workers, if there are several and any has one (C-MOD-7).
-    async fn merge_lists(&self, has_copies: bool) -> Result<(), Stop> {
-        let pool = self.pool(&self.selection.terms.versions);
-        if pool.candidates.len() > 1
-            && let Some(list) = pool.merged_list(has_copies).await?
-        {
-            let response = local::with_body(StatusCode::OK, "application/json", list.into());
-            return Err(Stop::Respond(Box::new(response)));
-        }
-        Ok(())
+    async fn by_workers(
+        &self,
+        narrowed: Narrowed,
+        question: ByWorkers<'_>,
+    ) -> Result<Narrowed, Stop> {
+        let mut pool = self.pool(&narrowed.versions);
+        Ok(match question {
+            ByWorkers::Object(path) => self.by_object(narrowed, &path).await?,
+            ByWorkers::Everywhere(model, change) => {
+                everywhere::narrow(pool, narrowed, &model, change).await?
+            }
+            _ if pool.candidates.len() < 2 => narrowed,
+            ByWorkers::Merge { has_copies } => match pool.merged_list(has_copies).await? {
+                Some(list) => {
+                    return Err(Stop::Respond(Box::new(local::with_body(
+                        StatusCode::OK,
+                        "application/json",
+                        list.into(),
+                    ))));
+                }
+                None => narrowed,
+            },
+            ByWorkers::Route(path) if narrowed.eligible == Eligible::All => {
+                pool.drop_unweighted();
+                let holder = pool.holder(path).await?;
+                narrowed.held_by(holder)
+            }
+            ByWorkers::Installed(model) => {
+                narrowed.held_by(holder_of(&pool.listers(&model).await?.found))
+            }
+            ByWorkers::Fixed(base) => {
+                if let Some(base) = base
+                    && let holder @ Some(_) = holder_of(&pool.listers(base).await?.found)
+                {
+                    return Ok(narrowed.held_by(holder));
+                }
+                let caller = &self.identity.caller;
+                narrowed.held_by(holder_of(pool.fixed(&caller.owner.0).await?.as_slice()))
+            }
+            ByWorkers::Any | ByWorkers::Route(_) => narrowed,
+        })
     }
 
     async fn by_model(&self, uses: &Uses) -> Result<Narrowed, CallError> {
@@ -228,6 +277,8 @@ impl<'a, J: SessionService> Narrower<'a, J> {
                     versions,
                     eligible,
                     model,
+                    pull: None,
+                    others: Vec::new(),
                 })
             }
             (Err(Fault::FunctionNotFound), Uses::Model(model)) => {

@@ -4,9 +4,9 @@ use crate::call::body::buffer::Limits;
 use crate::call::body::{self, BODY_MAX};
 use crate::llm::fields::{self, Fields, Reading};
 use crate::llm::route::Route;
-use crate::llm::table::Subject;
+use crate::llm::table::{Class, List, ModelChange, Subject};
 use http::header::CONTENT_LENGTH;
-use http::request;
+use http::{Method, request};
 use std::sync::Arc;
 
 /// The strictest `--models` among a call's versions.
@@ -32,16 +32,39 @@ pub(super) struct Facts<'a> {
     pub(super) has_all_lists: bool,
 }
 
-/// The workers that can serve a request, unless it has a stored object.
+/// The two stages that narrow a request.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Plan<'a> {
+pub(super) struct Plan<'a> {
+    pub(super) catalog: ByCatalog<'a>,
+    pub(super) workers: ByWorkers<'a>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum ByCatalog<'a> {
     Any,
-    /// None: the node lists the models, or describes one.
+    /// The node lists the models itself, or describes one.
     ListModels(Option<&'a str>),
-    /// Those that the catalog has for its model.
-    ByModel(Uses),
-    /// Those that list this model now, or else any. The catalog may not have the latest pull or deletion yet.
+    Model(Uses),
+}
+
+/// The question for the workers that remain. Their lists may be newer than the catalog's.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum ByWorkers<'a> {
+    Any,
+    /// The node merges their lists. Each worker's copy of a model may have an entry.
+    Merge {
+        has_copies: bool,
+    },
+    /// One that has the stored object at this path.
+    Object(String),
+    /// One that has this route.
+    Route(&'a str),
+    /// One that lists this model.
     Installed(Arc<str>),
+    /// All that list this model.
+    Everywhere(Arc<str>, ModelChange),
+    /// One that lists this base model, and otherwise the same one for all uploads of a user.
+    Fixed(Option<&'a str>),
 }
 
 /// The model that a request may make a worker run.
@@ -68,13 +91,10 @@ pub(super) fn needs_body(facts: Facts<'_>, has_choice: impl FnOnce() -> bool) ->
         return None;
     }
     let subject = route.subject();
-    let has_model =
-        facts.mode != Mode::NoModels && (subject == Subject::Installed || !facts.is_exempt());
+    let has_model = matches!(subject, Subject::Installed | Subject::Base)
+        || facts.mode != Mode::NoModels && !facts.is_exempt();
     // A slow body must not hold one of the few tunnels without a slot.
-    let is_cheap = has_body
-        && route.is_unslotted(true)
-        && (facts.mode != Mode::NoModels || subject == Subject::Object);
-    if has_model || is_cheap {
+    if has_model || has_body && route.is_unslotted(true) {
         return Some(Limits::Reject);
     }
     let length = request.headers.get(CONTENT_LENGTH);
@@ -90,27 +110,38 @@ pub(super) fn needs_body(facts: Facts<'_>, has_choice: impl FnOnce() -> bool) ->
 }
 
 pub(super) fn plan(facts: Facts<'_>) -> Plan<'_> {
-    if facts.mode == Mode::NoModels {
-        return Plan::Any;
-    }
-    if let Some(id) = facts.model_list() {
-        return Plan::ListModels(id);
-    }
-    let is_exempt = facts.is_exempt();
-    if facts.mode == Mode::Auto
-        && facts.route.subject() == Subject::Installed
-        && let Some(fields) = facts
-            .fields
-            .filter(|fields| is_exempt || fields.model.is_none())
-        && let Some(model) = facts.route.model(fields)
-    {
-        return Plan::Installed(model);
-    }
-    if is_exempt {
-        Plan::Any
-    } else {
-        Plan::ByModel(facts.uses())
-    }
+    let Facts {
+        route,
+        fields,
+        mode,
+        ..
+    } = facts;
+    let installed = fields
+        .filter(|_| route.subject() == Subject::Installed)
+        .and_then(|fields| route.model(fields));
+    let catalog = match facts.model_list() {
+        Some(id) => ByCatalog::ListModels(id),
+        None if mode == Mode::NoModels || facts.is_exempt() => ByCatalog::Any,
+        None if mode == Mode::Auto && installed.is_some() => ByCatalog::Any,
+        None => ByCatalog::Model(facts.uses()),
+    };
+    let is_get = !facts.has_body && !facts.is_upgrade && facts.request.method == Method::GET;
+    let workers = match (route.class(), route.subject(), installed) {
+        _ if !facts.is_plain => ByWorkers::Any,
+        (Some(Class::List(list @ (List::Installed | List::Loaded))), ..) if is_get => {
+            ByWorkers::Merge {
+                has_copies: list == List::Loaded,
+            }
+        }
+        (Some(Class::ChangeModel(change)), _, Some(model)) => ByWorkers::Everywhere(model, change),
+        (.., Some(model)) => ByWorkers::Installed(model),
+        (_, Subject::Base | Subject::Upload, _) => {
+            ByWorkers::Fixed(fields.and_then(|fields| route.base(fields)))
+        }
+        _ if let Some(path) = route.object(fields) => ByWorkers::Object(path),
+        _ => route.server_test().map_or(ByWorkers::Any, ByWorkers::Route),
+    };
+    Plan { catalog, workers }
 }
 
 impl<'a> Facts<'a> {
