@@ -19,6 +19,7 @@ mod models;
 mod objects;
 mod openai;
 mod placement;
+mod pool;
 mod private;
 mod probes;
 mod queue;

@@ -309,10 +309,11 @@ fn c_mod_5_listed_models_take_no_calls_from_names_or_other_tenants() {
             chat(&fixture, &one, "shared").await.json()["worker"],
             "unknown"
         );
-        let (status, message) = error(&chat(&fixture, &host, "both").await);
-        assert!(
-            status == 404 && message.ends_with("named, own, shared"),
-            "{message}"
+        // Its only server decides about a name that only its guest has (C-MOD-8).
+        let reply = chat(&fixture, &host, "both").await;
+        assert_eq!(
+            (reply.status, reply.header("x-worker")),
+            (404, Some("host"))
         );
     });
 }

@@ -24,7 +24,7 @@ fn c_hlt_2_key_of_one_function_gets_its_health_and_opens_no_session() {
             let reply = health(&limited).await;
             let is_forwarded = reply.header("nvcf-reqid").is_some();
             assert_eq!(is_forwarded, policy.contains(&"--stateless"));
-            assert!(is_forwarded || reply.status == 200);
+            assert_eq!(reply.status, 200, "{reply:?}");
             assert!(fixture.sessions().await.is_empty());
         });
     }
@@ -45,7 +45,13 @@ fn c_any_11_reflection_reaches_a_worker_whose_only_slot_is_in_use() {
         let path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
         for _ in 0..10 {
             let reply = fixture.http(0).await.post(path, &headers, "").await;
-            assert!(reply.header("nvcf-reqid").is_some() && sim.elapsed() - began < secs(1));
+            // The worker has no such service. An error of the node would have a `grpc-status`.
+            assert_eq!(
+                (reply.status, reply.header("grpc-status")),
+                (404, None),
+                "{reply:?}"
+            );
+            assert!(sim.elapsed() - began < secs(1));
         }
     });
 }

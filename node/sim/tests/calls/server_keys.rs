@@ -45,15 +45,19 @@ fn c_fwd_14_each_server_gets_its_own_key_through_any_node() {
                 ("function-id", &llm.function),
                 ("authorization", "Bearer mine"),
             ];
-            let reply = fixture
-                .http(0)
-                .await
-                .post(CHAT, &own, r#"{"model":"a"}"#)
-                .await;
-            assert!(
-                reply.status == 401 && reply.body.contains("Bearer mine"),
-                "{reply:?}"
-            );
+            // It is a placeholder on OpenAI's routes, and may be an admin key on management routes.
+            for (path, is_replaced) in [(CHAT, policy == AUTO), ("/flush_cache", false)] {
+                let reply = fixture
+                    .http(0)
+                    .await
+                    .post(path, &own, r#"{"model":"a"}"#)
+                    .await;
+                assert_eq!(
+                    (reply.status, reply.body.contains("Bearer mine")),
+                    (if is_replaced { 200 } else { 401 }, !is_replaced),
+                    "{reply:?}"
+                );
+            }
             sim.advance(secs(3)).await;
             assert_eq!(
                 fixture.health(&[]).await.1["warnings"]

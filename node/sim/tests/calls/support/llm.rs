@@ -38,6 +38,8 @@ struct State {
     /// The paths of `GET` requests for responses.
     lookups: Vec<String>,
     polls: u64,
+    /// The prefix of the paths that it lacks.
+    lacks: Option<&'static str>,
 }
 
 impl Llm {
@@ -93,6 +95,10 @@ impl Llm {
         self.server.state.lock().models = Some(models.iter().map(|name| (*name).into()).collect());
     }
 
+    pub fn lack(&self, prefix: &'static str) {
+        self.server.state.lock().lacks = Some(prefix);
+    }
+
     pub fn lookups(&self) -> Vec<String> {
         self.server.state.lock().lookups.clone()
     }
@@ -139,6 +145,9 @@ impl Server {
             return (401, json!({"given": given}));
         }
         assert!(!parts.headers.contains_key("x-pontoon-worker"));
+        if state.lacks.is_some_and(|prefix| path.starts_with(prefix)) {
+            return (404, json!({}));
+        }
         if path == "/v1/models" {
             state.polls += 1;
             let entry = |id| json!({"id": id, "created": state.polls, "max_model_len": 8192, "aliases": [format!("{id}-alias")]});

@@ -6,6 +6,7 @@ mod authority;
 mod fixture;
 mod http2;
 mod llm;
+mod ollama;
 mod provider;
 mod server;
 
@@ -14,6 +15,7 @@ pub use authority::Authority;
 pub use fixture::{Fixture, Key};
 pub use http2::{Http, Reply};
 pub use llm::Llm;
+pub use ollama::{Ollama, Pull};
 pub use provider::{Provider, trust};
 pub use server::serve;
 

@@ -1,0 +1,275 @@
+//! Tests that a pool of LLM servers behaves like one server, and the keys of colleagues. `routing.txt` has more single requests.
+
+use crate::calls::session_tokens::mint;
+use crate::calls::support::{
+    App, Fixture, Llm, ONE_NODE, Ollama, Pull, Reply, any_version, bearer_only,
+};
+use pontoon_sim::{Cluster, Function, millis, run, secs};
+use serde_json::{Value, json};
+
+const AUTO: [&str; 6] = ["--api", "openai", "--models", "auto", "--slots", "1"];
+const NODES: [(&str, &str); 3] = [("n1", "eu"), ("n2", "eu"), ("n3", "us")];
+
+async fn post(fixture: &Fixture, node: usize, key: &Function, path: &str, body: Value) -> Reply {
+    let method = if path == "/api/delete" {
+        "DELETE"
+    } else {
+        "POST"
+    };
+    let connection = fixture.http(node).await;
+    connection
+        .send_body(method, path, &bearer_only(key), body.to_string())
+        .await
+}
+
+/// Three servers, of which the first two have `small`.
+async fn three_servers(fixture: &Fixture, policy: &[&str]) -> (Function, [Ollama; 3]) {
+    let llm = fixture.create("llm", policy).await;
+    let servers = [
+        Ollama::attach(fixture, &llm, "a", &["small"]).await,
+        Ollama::attach(fixture, &llm, "b", &["small", "base"]).await,
+        Ollama::attach(fixture, &llm, "c", &["large"]).await,
+    ];
+    fixture.sim.advance(secs(15)).await;
+    (
+        fixture.with_key(&llm, &["--function", "llm"]).await,
+        servers,
+    )
+}
+
+#[test]
+fn c_mod_9_pull_succeeds_only_once_every_worker_with_its_model_has_succeeded() {
+    for models in [&["--models", "auto"][..], &["--models", "small,large"], &[]] {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &NODES).await;
+            let (llm, servers) =
+                three_servers(&fixture, &[&["--api", "openai"], models].concat()).await;
+            let revisions = || servers.each_ref().map(|server| server.revision("small"));
+            // Either of the two may be the one whose response the client gets.
+            for case in 0..8 {
+                let pull = Pull {
+                    takes: secs(40),
+                    fails: case & 1 == 1,
+                };
+                let slow = case >> 1 & 1;
+                let is_stream = case >> 2 == 1;
+                servers[slow].set_pull(pull);
+                servers[1 - slow].set_pull(Pull::default());
+                let mut expected = revisions();
+                for (index, revision) in expected.iter_mut().enumerate() {
+                    *revision =
+                        revision.map(|before| before + u32::from(index != slow || !pull.fails));
+                }
+                let body = json!({"model": "", "name": "small", "stream": is_stream});
+                let reply = post(&fixture, case % 3, &llm, "/api/pull", body).await;
+                assert_eq!(revisions(), expected, "{models:?} {case}");
+                assert_eq!(
+                    reply.status,
+                    if pull.fails && !is_stream { 500 } else { 200 },
+                    "{reply:?}"
+                );
+                assert_eq!(reply.body.contains("success"), !pull.fails, "{reply:?}");
+                assert_eq!(
+                    reply.body.contains("no space left"),
+                    pull.fails,
+                    "{reply:?}"
+                );
+                assert_eq!(
+                    reply.body.matches("pulling").count(),
+                    usize::from(is_stream)
+                );
+            }
+            let chosen = any_version(&llm, &[("x-pontoon-worker", "a")]);
+            let connection = fixture.http(0).await;
+            let before = revisions();
+            connection
+                .post("/api/pull", &chosen, r#"{"model":"small"}"#)
+                .await;
+            assert_eq!(revisions(), [before[0].map(|one| one + 1), before[1], None]);
+            let deleted = post(&fixture, 2, &llm, "/api/delete", json!({"model": "small"})).await;
+            assert_eq!((deleted.status, revisions()), (200, [None; 3]));
+        });
+    }
+}
+
+#[test]
+fn c_api_4_one_pull_per_worker_takes_no_slot() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (llm, servers) = three_servers(&fixture, &AUTO).await;
+        let slow = Pull {
+            takes: secs(20),
+            fails: false,
+        };
+        servers.iter().for_each(|server| server.set_pull(slow));
+        let connection = fixture.http(0).await;
+        let mut pulls = Vec::new();
+        for waits in [false, true] {
+            pulls.push(connection.post("/api/pull", &bearer_only(&llm), r#"{"model":"small"}"#));
+            sim.advance(secs(1)).await;
+            let chat = post(&fixture, 0, &llm, "/api/chat", json!({"model": "small"})).await;
+            assert_eq!((chat.status, chat.elapsed > millis(100)), (200, waits));
+        }
+    });
+}
+
+#[test]
+fn c_mod_7_creation_finds_its_upload_or_its_base_through_any_node() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &NODES).await;
+        let (llm, _servers) = three_servers(&fixture, &AUTO).await;
+        Llm::attach(&fixture, &llm, "other", &["other"])
+            .await
+            .lack("/api/");
+        for number in 0..12 {
+            let user = fixture
+                .with_key(&llm, &["--subject", &format!("user-{number}")])
+                .await;
+            let digest = format!("sha256:{number}");
+            let upload = post(
+                &fixture,
+                number % 3,
+                &user,
+                &format!("/api/blobs/{digest}"),
+                json!(1),
+            )
+            .await;
+            assert_eq!(upload.status, 200);
+            for body in [
+                json!({"model": format!("own-{number}"), "files": {"a.gguf": digest}}),
+                json!({"model": format!("derived-{number}"), "from": "base"}),
+            ] {
+                let reply = post(&fixture, (number + 1) % 3, &user, "/api/create", body).await;
+                assert_eq!(reply.status, 200, "{reply:?}");
+            }
+        }
+    });
+}
+
+#[test]
+fn c_api_4_c_api_6_read_reaches_a_server_that_has_it_in_the_only_llm_function() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (one, _servers) = three_servers(&fixture, &AUTO).await;
+        Llm::attach(&fixture, &one, "other", &["other"])
+            .await
+            .lack("/api/");
+        fixture.create_sibling(&one, "notebook", &[]).await;
+        let llm = fixture.with_key(&one, &[]).await;
+        let get = async |path| fixture.get(0, path, &bearer_only(&llm)).await.status;
+        for path in ["/api/version", "/props"].repeat(10) {
+            assert_eq!(get(path).await, 200, "{path}");
+        }
+        assert_eq!(get("/.pontoon/tokens").await, 400);
+        fixture.create_sibling(&one, "second", &AUTO).await;
+        assert_eq!(get("/api/version").await, 400);
+    });
+}
+
+#[test]
+fn c_mod_1_worker_without_a_list_gets_only_names_that_no_connected_worker_lists() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let llm = fixture.create("llm", &AUTO).await;
+        let listing = Llm::attach(&fixture, &llm, "listing", &["small"]).await;
+        Llm::attach(&fixture, &llm, "plain", &[]).await;
+        sim.advance(secs(15)).await;
+        let worker = async |model| {
+            post(&fixture, 0, &llm, "/v1/embeddings", json!({"model": model}))
+                .await
+                .json()["worker"]
+                .take()
+        };
+        for _ in 0..10 {
+            assert_eq!(
+                [worker("small").await, worker("bge").await],
+                ["listing", "plain"]
+            );
+        }
+        listing.sidecar.process.kill();
+        sim.advance(secs(1)).await;
+        assert_eq!(worker("small").await, "plain");
+    });
+}
+
+#[test]
+fn c_mod_8_identical_servers_decide_about_a_name_also_without_a_quorum() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &NODES[..2]).await;
+        let llm = fixture.create("llm", &AUTO).await;
+        Llm::attach(&fixture, &llm, "a", &["small"]).await;
+        let second = Llm::attach(&fixture, &llm, "b", &["small"]).await;
+        let is_forwarded = async |path| {
+            let reply = post(&fixture, 0, &llm, path, json!({"model": "gpt-4"})).await;
+            assert_eq!(reply.status, 404);
+            reply.header("x-worker").is_some()
+        };
+        for (models, expected) in [(&["small", "large"][..], false), (&["small"], true)] {
+            second.set_models(models);
+            sim.advance(secs(15)).await;
+            assert_eq!(is_forwarded("/v1/chat/completions").await, expected);
+        }
+        assert!(!is_forwarded("/no/row").await);
+        sim.advance(secs(3)).await;
+        let usage = fixture.admin(&["usage", "--by", "model"]).await.to_string();
+        assert!(!usage.contains("gpt-4"), "{usage}");
+        fixture.nodes[1].kill();
+        sim.advance(secs(5)).await;
+        assert!(is_forwarded("/v1/chat/completions").await);
+    });
+}
+
+#[test]
+fn c_key_8_inference_allows_the_routes_of_a_guest_on_openai_versions_from_format_10() {
+    run(async |sim| {
+        let cluster = Cluster::new(&sim, &ONE_NODE);
+        let node = cluster.nodes()[0].clone();
+        node.set("cluster.max_format", 9);
+        let fixture = Fixture::start_configured(cluster).await;
+        let llm = fixture.create("llm", &AUTO).await;
+        let keys = fixture.admin(&["key", "list"]).await;
+        let error = fixture
+            .admin_error(&["key", "create", "--tenant", "llm", "--allow", "inference"])
+            .await;
+        assert!(error.contains("format"), "{error}");
+        assert_eq!(fixture.admin(&["key", "list"]).await, keys);
+        node.stop().await;
+        node.set("cluster.max_format", 10);
+        fixture.cluster.start_all().await;
+
+        Llm::attach(&fixture, &llm, "a", &["org/small"]).await;
+        let app = fixture.create_sibling(&llm, "app", &[]).await;
+        App::attach(&fixture, &app, "app").await;
+        let key = fixture
+            .with_key(
+                &llm,
+                &[
+                    "--allow",
+                    "inference",
+                    "--allow",
+                    "GET /metrics",
+                    "--may-mint",
+                ],
+            )
+            .await;
+        let token = mint(&fixture, &key, "visitor", json!({})).await;
+        let connection = fixture.http(0).await;
+        for (method, path, of_key, of_token) in [
+            ("POST", "/v1/chat/completions", 200, 200),
+            ("GET", "/v1/models/org%2Fsmall", 200, 200),
+            ("GET", "/metrics", 200, 403),
+            ("GET", "/server_info", 403, 403),
+            ("GET", "/v1/files", 403, 403),
+            ("POST", "/v1/unload_lora_adapter", 403, 403),
+            ("DELETE", "/API//delete", 403, 403),
+        ] {
+            for (caller, status) in [(&key, of_key), (&token, of_token)] {
+                let reply = connection.send(method, path, &bearer_only(caller)).await;
+                assert_eq!(reply.status, status, "{method} {path}");
+            }
+        }
+        let other = [bearer_only(&key)[0], ("function-id", "app")];
+        assert_eq!(connection.send("GET", "/", &other).await.status, 403);
+        assert_eq!(fixture.open(0, &other).await.status, 403);
+    });
+}
