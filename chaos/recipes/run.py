@@ -13,6 +13,7 @@ import checks
 import on_demand
 import page
 import readme
+import routes
 import siblings
 from deployment import Deployment, Failure
 from programs import Programs
@@ -26,7 +27,7 @@ PROGRAMS = ["unshare", "ip", "curl", "openssl", "node", "npm", "chromium"]
 
 
 def installations(name: str) -> list[str]:
-    check = checks.CHECKS.get(name) or readme.SERVERS.get(name)
+    check = checks.CHECKS.get(name) or readme.SERVERS.get(name) or routes.SERVERS.get(name)
     return [*(check.installations if check else []), "python"]
 
 
@@ -36,6 +37,8 @@ def run_inside(binary: Path, programs: Programs, name: str) -> int:
     try:
         if name in readme.SERVERS:
             readme.run(binary, programs, installations(name), readme.SERVERS[name])
+        elif name in routes.SERVERS:
+            routes.run(Deployment(binary, programs, installations(name), sections["Setup"]), routes.SERVERS[name])
         elif name == COOKIES:
             siblings.run(Deployment(binary, programs, installations(name), sections["Setup"]))
         else:
@@ -74,7 +77,7 @@ def run_isolated(binary: Path, programs: Programs, name: str) -> bool:
 
 
 def main() -> int:
-    known = [*checks.CHECKS, on_demand.TITLE, *readme.SERVERS, COOKIES]
+    known = [*checks.CHECKS, on_demand.TITLE, *readme.SERVERS, *routes.SERVERS, COOKIES]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("recipes", nargs="*", metavar="RECIPE", help=f"[all]: {', '.join(known)}")
     parser.add_argument("--pontoon", type=Path, default="target/release/pontoon", help="the binary under test [%(default)s]")
