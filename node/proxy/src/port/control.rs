@@ -272,54 +272,54 @@ impl<'a> Control<'a> {
         self.keep_ready();
         loop {
             tokio::select! {
-                            end = &mut ended => return Ok(end),
-                            () = silence.expired() => return Ok(StreamEnd::Silent),
-                            received = inbound.message() => match received {
-                                Ok(Some(received)) => {
-                                    silence = self.silence_timer();
-                                    self.received = clock::now();
-                                    if let Some(end) = received.message.and_then(|message| self.handle(message)) {
-                                        return Ok(end);
-                                    }
-                                }
-                                Ok(None) => return Ok(StreamEnd::SidecarClosed),
-                                Err(_) => return Ok(StreamEnd::Broken),
-                            },
-                            Ok(()) = boots.changed() => {
-                                port.tickets.set_boot(*boots.borrow_and_update());
-                                self.publish();
-                                attaching = Some(self.propose_attach());
-                            }
-                            Some(attached) = OptionFuture::from(attaching.as_mut()) => {
-                                attaching = None;
-                                match attached {
-                                    Err((Reason::Unavailable, _)) => check.reset_after(ATTACH_RETRY_DELAY),
-                                    attached => attached?,
-                                }
-                            }
-                            _ = ping.tick() => self.send_ping(),
-                            _ = sync.tick() => {
-                                if self.key.check(&port.directories, port.at().node, &self.hello) {
-                                    return Ok(StreamEnd::KeyInvalid);
-                                }
-                                if port.directories.is_removed(self.hello.region) {
-                                    return Err(super::hello::region_removed());
-                                }
-                                self.sync_status();
-                                self.sync_slots();
-            self.sync_server();
-                                self.publish();
-                                self.sync_models();
-                                self.sync_contact();
-                                self.keep_ready();
-                            }
-                            _ = check.tick() => {
-                                self.send_nodes();
-                                if attaching.is_none() && !self.is_in_replica() {
-                                    attaching = Some(self.propose_attach());
-                                }
-                            }
+                end = &mut ended => return Ok(end),
+                () = silence.expired() => return Ok(StreamEnd::Silent),
+                received = inbound.message() => match received {
+                    Ok(Some(received)) => {
+                        silence = self.silence_timer();
+                        self.received = clock::now();
+                        if let Some(end) = received.message.and_then(|message| self.handle(message)) {
+                            return Ok(end);
                         }
+                    }
+                    Ok(None) => return Ok(StreamEnd::SidecarClosed),
+                    Err(_) => return Ok(StreamEnd::Broken),
+                },
+                Ok(()) = boots.changed() => {
+                    port.tickets.set_boot(*boots.borrow_and_update());
+                    self.publish();
+                    attaching = Some(self.propose_attach());
+                }
+                Some(attached) = OptionFuture::from(attaching.as_mut()) => {
+                    attaching = None;
+                    match attached {
+                        Err((Reason::Unavailable, _)) => check.reset_after(ATTACH_RETRY_DELAY),
+                        attached => attached?,
+                    }
+                }
+                _ = ping.tick() => self.send_ping(),
+                _ = sync.tick() => {
+                    if self.key.check(&port.directories, port.at().node, &self.hello) {
+                        return Ok(StreamEnd::KeyInvalid);
+                    }
+                    if port.directories.is_removed(self.hello.region) {
+                        return Err(super::hello::region_removed());
+                    }
+                    self.sync_status();
+                    self.sync_slots();
+                    self.sync_server();
+                    self.publish();
+                    self.sync_models();
+                    self.sync_contact();
+                    self.keep_ready();
+                }
+                _ = check.tick() => {
+                    self.send_nodes();
+                    if attaching.is_none() && !self.is_in_replica() {
+                        attaching = Some(self.propose_attach());
+                    }
+                }
+            }
         }
     }
 
