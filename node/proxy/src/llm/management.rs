@@ -48,8 +48,10 @@ pub(super) fn is_management(method: &Method, uri: &Uri) -> bool {
     let reloads = uri
         .query()
         .is_some_and(|query| decode(query).contains("reload="));
-    let method = if reloads { &Method::POST } else { method };
-    has_parameter("autoload") || in_any_spelling(uri, |segments| matches_route(segments, method))
+    let is_match = |segments: &[&str]| {
+        matches_route(segments, method) || reloads && matches_route(segments, &Method::POST)
+    };
+    has_parameter("autoload") || in_any_spelling(uri, is_match)
 }
 
 fn matches_route(segments: &[&str], method: &Method) -> bool {
@@ -140,6 +142,7 @@ mod tests {
             "POST /api/v1/models/download",
             "GET /api/v1/models/download/status/job_1",
             "CONNECT /repository",
+            "CONNECT /repository?reload=0",
             "POST /llm/sleep",
             "POST /api/v1/sleep",
             "POST /llm/v1/load_lora_adapter",

@@ -306,7 +306,8 @@ pub(super) static TABLE: &[Row] = &[
     change(NotGet, "/props").only(ManagedMethods),
     change(NotGet, "/lora-adapters").only(ManagedMethods),
     // LM Studio: its REST API below `/api/v1`, which also has `models/load` and `models/unload`, and the WebSockets of its SDKs.
-    managed("/models/download*"),
+    managed("/models/download"),
+    managed("/models/download/*"),
     change(WebSocket, "/llm").only(ManagedMethods),
     change(WebSocket, "/embedding").only(ManagedMethods),
     change(WebSocket, "/system").only(ManagedMethods),
