@@ -122,6 +122,8 @@ const MOVED_LATER: &[(&str, &str)] = &[
         "pontoon_sidecar::tunnels",
         "pontoon_sidecar::tunnel::orders",
     ),
+    // Version 0.5.0.
+    ("pontoon::boot::registration", "pontoon::boot::removal"),
 ];
 
 /// Extends a filter: each directive for a module that has moved is repeated under the module's current name.
