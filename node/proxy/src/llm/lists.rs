@@ -27,6 +27,17 @@ fn name_of(entry: &RawValue) -> Option<String> {
     id.or(model).or(name)
 }
 
+/// The one spelling of all those that Ollama takes for a model: it ignores case, and has a default registry, namespace and tag.
+pub(crate) fn canonical(name: &str) -> String {
+    let name = name.to_ascii_lowercase();
+    let short = ["https://", "http://", "registry.ollama.ai/", "library/"]
+        .iter()
+        .fold(name.as_str(), |rest, default| {
+            rest.strip_prefix(default).unwrap_or(rest)
+        });
+    short.strip_suffix(":latest").unwrap_or(short).to_owned()
+}
+
 /// The names in OpenAI's list.
 pub(crate) fn names(body: &[u8]) -> impl Iterator<Item = String> {
     let list = serde_json::from_slice::<List<'_>>(body).ok();

@@ -93,6 +93,73 @@ fn c_mod_9_pull_succeeds_only_once_every_worker_with_its_model_has_succeeded() {
 }
 
 #[test]
+fn c_mod_9_concurrent_pulls_in_any_spelling_all_finish_with_one_slot_per_worker_or_user() {
+    for limit in [&[][..], &["--per-user", "1"]] {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &NODES).await;
+            let (llm, servers) =
+                three_servers(&fixture, &[&AUTO, limit, &["--queue", "5m"]].concat()).await;
+            let slow = Pull {
+                takes: secs(20),
+                fails: false,
+            };
+            servers.iter().for_each(|server| server.set_pull(slow));
+            let names = ["small", "SMALL:latest", "registry.ollama.ai/library/small"];
+            let pulls = (0..6).map(|number| {
+                post(
+                    &fixture,
+                    number % 2 * 2,
+                    &llm,
+                    "/api/pull",
+                    json!({"model": names[number % 3]}),
+                )
+            });
+            for reply in futures::future::join_all(pulls).await {
+                assert!(reply.body.contains("success"), "{reply:?}");
+            }
+            assert_eq!(
+                servers.each_ref().map(|server| server.revision("small")),
+                [Some(6), Some(6), None]
+            );
+        });
+    }
+}
+
+#[test]
+fn c_mod_9_change_that_can_not_reach_every_worker_is_no_success() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (llm, _servers) = three_servers(&fixture, &AUTO).await;
+        let connection = fixture.http(0).await;
+        let twice = connection
+            .post(
+                "/api/pull",
+                &bearer_only(&llm),
+                r#"{"model":"large","model":"small"}"#,
+            )
+            .await;
+        assert_eq!(twice.status, 400, "{twice:?}");
+        fixture.admin(&["worker", "drain", "b"]).await;
+        sim.advance(secs(2)).await;
+        for (model, status) in [("small", 503), ("large", 200)] {
+            let reply = post(
+                &fixture,
+                0,
+                &llm,
+                "/api/pull",
+                json!({"model": model, "stream": false}),
+            )
+            .await;
+            assert_eq!(
+                (reply.status, reply.body.contains("drained")),
+                (status, status == 503),
+                "{reply:?}"
+            );
+        }
+    });
+}
+
+#[test]
 fn c_api_4_one_pull_per_worker_takes_no_slot() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;

@@ -23,7 +23,7 @@ use pontoon_net::{clock, random};
 use pontoon_proto::MODEL_LIST_BYTES_MAX;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RequestId, VersionId, WorkerId};
-use pontoon_raft::catalog::base_name;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,6 +67,15 @@ pub(super) fn candidates<J: SessionService>(
     terms: &Terms,
     chosen: Option<WorkerId>,
 ) -> Vec<Candidate> {
+    among(terms, chosen, |version| call.cx.balancer.workers(version))
+}
+
+/// As [`candidates`], from any list of each version's workers.
+pub(super) fn among(
+    terms: &Terms,
+    chosen: Option<WorkerId>,
+    workers: impl Fn(VersionId) -> Vec<WorkerId>,
+) -> Vec<Candidate> {
     let mut candidates = Vec::new();
     for version in terms
         .versions
@@ -77,7 +86,7 @@ pub(super) fn candidates<J: SessionService>(
             versions: Arc::new([version.clone()]),
             ..terms.clone()
         });
-        let workers = call.cx.balancer.workers(version.id).into_iter();
+        let workers = workers(version.id).into_iter();
         let workers = workers.filter(|id| chosen.is_none_or(|chosen| chosen == *id));
         candidates.extend(workers.map(|worker| Candidate {
             terms: terms.clone(),
@@ -139,7 +148,13 @@ impl<J: SessionService> Pool<'_, J> {
         if let Some(holder) = memory.holder(caller, path).filter(is_open) {
             return Ok(Some(holder));
         }
-        let (claimed, silent) = self.claimants(path, Query::First).await?;
+        let mut claimed = Vec::new();
+        let mut silent = Vec::new();
+        let read = |one, response: Option<(StatusCode, Vec<u8>)>| match response {
+            Some((status, _)) => claimed.extend(status.is_success().then_some(one)),
+            None => silent.push(one),
+        };
+        self.ask_each(path, Query::First, read).await?;
         let Some(holder) = holder_of(&claimed) else {
             return Ok(holder_of(&silent).filter(|_| silent.len() == 1));
         };
@@ -147,20 +162,33 @@ impl<J: SessionService> Pool<'_, J> {
         Ok(Some(holder))
     }
 
-    /// The workers whose `GET` of a path succeeds, and those whose request fails.
-    async fn claimants(
-        &self,
-        path: &str,
-        query: Query,
-    ) -> Result<(Vec<&Candidate>, Vec<&Candidate>), Fault> {
-        let mut claimed = Vec::new();
-        let mut silent = Vec::new();
-        let read = |one, response: Option<(StatusCode, Vec<u8>)>| match response {
-            Some((status, _)) => claimed.extend(status.is_success().then_some(one)),
-            None => silent.push(one),
+    /// Removes the workers that lack a route, unless all do. Returns whether it has removed any.
+    pub(super) async fn keep_with_route(&mut self, path: &str) -> Result<bool, Fault> {
+        let memory = &self.call.cx.objects;
+        let mut unknown = self.candidates.clone();
+        unknown.retain(|one| memory.has_route(one.worker, path).is_none());
+
+        let mut responded = BTreeMap::new();
+        let read = |one: &Candidate, response: Option<(StatusCode, Vec<u8>)>| {
+            responded.extend(
+                response
+                    .map(|(status, _)| (one.worker, !matches!(status.as_u16(), 404 | 405 | 501))),
+            );
         };
-        self.ask_each(path, query, read).await?;
-        Ok((claimed, silent))
+        let unknown = Pool {
+            candidates: unknown,
+            ..*self
+        };
+        unknown.ask_each(path, Query::All, read).await?;
+        for one in &unknown.candidates {
+            memory.set_route(one.worker, path, responded.get(&one.worker).copied());
+        }
+        let may_have = |one: &Candidate| memory.has_route(one.worker, path) != Some(false);
+        let before = self.candidates.len();
+        if self.candidates.iter().any(may_have) {
+            self.candidates.retain(may_have);
+        }
+        Ok(self.candidates.len() < before)
     }
 
     /// The workers with `--models auto` that list a model now.
@@ -179,8 +207,8 @@ impl<J: SessionService> Pool<'_, J> {
             found: Vec::new(),
             unknown: self.candidates.iter().collect(),
         };
-        // Ollama ignores the case of names.
-        let is_meant = |name: String| base_name(&name).eq_ignore_ascii_case(base_name(model));
+        let model = lists::canonical(model);
+        let is_meant = |name: String| lists::canonical(&name) == model;
         let read = |one, response: Option<(StatusCode, Vec<u8>)>| {
             match response {
                 Some((StatusCode::OK, body)) if lists::names(&body).any(is_meant) => {
@@ -207,15 +235,15 @@ impl<J: SessionService> Pool<'_, J> {
     /// The worker that all nodes choose for a key, among those that have the call's route.
     pub(super) async fn fixed(&mut self, key: &[u8]) -> Result<Option<&Candidate>, Fault> {
         self.drop_unweighted();
-        let holder = match self.call.route.server_test() {
-            Some(path) if self.candidates.len() > 1 => self.claimants(path, Query::All).await?.0,
-            _ => Vec::new(),
-        };
-        let all = self.candidates.iter();
-        let able = all.filter(|one| {
-            holder.is_empty() || holder.iter().any(|other| other.worker == one.worker)
-        });
-        Ok(able.max_by_key(|one| score(crc32c::crc32c(key).into(), one.worker)))
+        if let Some(path) = self.call.route.server_test()
+            && self.candidates.len() > 1
+        {
+            self.keep_with_route(path).await?;
+        }
+        Ok(self
+            .candidates
+            .iter()
+            .max_by_key(|one| score(crc32c::crc32c(key).into(), one.worker)))
     }
 
     /// Ollama's list at the call's path, for all workers; `None` if none has it. It may have an entry for each worker's copy.

@@ -8,8 +8,8 @@ use super::ask::{Candidate, Listers, Pool, holder_of};
 use crate::admission::{CallRequest, Eligible};
 use crate::call::exchange::joined::Failure;
 use crate::call::exchange::pending_response;
-use crate::llm::progress;
 use crate::llm::table::ModelChange;
+use crate::llm::{lists, progress};
 use crate::session::SessionService;
 use crate::timeouts;
 use bytes::Bytes;
@@ -17,16 +17,19 @@ use futures::future::join_all;
 use http::StatusCode;
 use http::header::{ACCEPT_ENCODING, CONTENT_LENGTH};
 use pontoon_proto::fault::Fault;
-use pontoon_raft::catalog::base_name;
+
 use std::future::poll_fn;
 
 /// The size of the end of a response in which its result is expected.
 const END_MAX: usize = 8 << 10;
 
+const DRAINED: &str = "it is drained, and so keeps its copy. Repeat the request after `pontoon worker undrain`, or choose workers with x-pontoon-worker";
+
 /// Chooses the call's own worker, and the others.
 pub(super) async fn narrow<J: SessionService>(
     mut pool: Pool<'_, J>,
     narrowed: Narrowed,
+    mut drained: Vec<Candidate>,
     model: &str,
     change: ModelChange,
 ) -> Result<Narrowed, Fault> {
@@ -34,25 +37,34 @@ pub(super) async fn narrow<J: SessionService>(
     let catalog = cx.catalog.state();
     pool.candidates
         .retain(|one| catalog.stateless(one.version()));
+    let name = lists::canonical(model);
+    // A success must not leave out a worker that is only slow or drained.
+    let may_list = |one: &Candidate| {
+        let list = catalog
+            .models(one.version())
+            .and_then(|models| models.list(one.worker)?.as_deref());
+        list.is_none_or(|list| {
+            list.iter()
+                .any(|listed| lists::canonical(&listed.id) == name)
+        })
+    };
     let mut all = pool.candidates.clone();
     if all.len() > 1 {
         let Listers { found, unknown } = pool.listers(model).await?;
-        // A success must not leave out a worker that was only slow.
-        let may_list = |one: &&Candidate| {
-            catalog
-                .models(one.version())
-                .is_none_or(|models| models.worker_has(one.worker, model) != Some(false))
-        };
         all = found
             .into_iter()
-            .chain(unknown.into_iter().filter(may_list))
+            .chain(unknown.into_iter().filter(|one| may_list(one)))
             .cloned()
             .collect();
     }
+    // All calls take their first slot at the same worker, so that no two wait for each other.
+    all.sort_unstable_by_key(|one| one.worker);
     if all.is_empty() {
         // Concurrent pulls of a new model meet at one worker.
-        all.extend(pool.fixed(base_name(model).as_bytes()).await?.cloned());
+        all.extend(pool.fixed(name.as_bytes()).await?.cloned());
     }
+    drained.retain(|one| !all.is_empty() && may_list(one));
+    all.append(&mut drained);
     let Some((own, others)) = all.split_first() else {
         return Ok(narrowed);
     };
@@ -101,12 +113,22 @@ async fn change_one<J: SessionService>(
         )
     };
     let cx = pool.call.cx;
+    if cx
+        .balancer
+        .drained_workers(one.version())
+        .contains(&one.worker)
+    {
+        return Err((StatusCode::SERVICE_UNAVAILABLE, DRAINED.to_owned()));
+    }
     let pull = (change == ModelChange::Pull)
         .then(|| cx.objects.begin_pull(one.worker))
         .flatten();
     let request = pool.request_for(one);
     let request = CallRequest {
-        unslotted: pull.is_some(),
+        // The call's own slot may be the only one that its user is allowed.
+        unslotted: pull.is_some()
+            || change == ModelChange::Delete
+            || cx.catalog.state().per_user(one.version()).is_some(),
         deadline: request.deadline.max(request.began + timeouts::FIRST_TUNNEL),
         ..request
     };

@@ -4,21 +4,32 @@ use crate::auth::identity::Caller;
 use crate::auth::recent::{Hash, Recent};
 use crate::call::body::buffer_budget::User;
 use parking_lot::Mutex;
+use pontoon_net::clock;
 use pontoon_proto::id::{FunctionId, VersionId, WorkerId};
 use pontoon_raft::catalog::base_name;
 use ring::digest::{Context, SHA256};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 /// The maximum number of concurrent lookups of one user at a node, so that invented ids don't delay other users.
 const PER_USER: usize = 4;
 
 const CACHED_MAX: usize = 20_000;
 
+/// The time for which a worker's response about a route is used. Another server may take over its port.
+const ROUTE_LIFETIME: Duration = Duration::from_secs(60);
+
+/// The same for a worker that has not responded, so that it does not delay every read.
+const SILENCE_LIFETIME: Duration = Duration::from_secs(10);
+
 /// The lookups of a node, and their results.
 pub struct Objects {
     found: Mutex<Recent<Holder>>,
+    /// Whether a worker may have a route, and the expiry of that fact.
+    routes: Mutex<Recent<(bool, Instant)>>,
     /// The function that has served a tenant's model, although its list is unknown (C-MOD-5).
     answered: Mutex<Recent<FunctionId>>,
     /// The users with a lookup in flight, and possibly earlier ones.
@@ -34,6 +45,7 @@ impl Default for Objects {
     fn default() -> Self {
         Self {
             found: Mutex::new(Recent::new(CACHED_MAX)),
+            routes: Mutex::new(Recent::new(CACHED_MAX)),
             answered: Mutex::new(Recent::new(CACHED_MAX)),
             users: Mutex::default(),
             pulls: Mutex::default(),
@@ -58,6 +70,21 @@ impl Objects {
 
     pub(super) fn set_holder(&self, caller: &Caller, path: &str, holder: Holder) {
         self.found.lock().put(path_key(caller, path), holder);
+    }
+
+    /// Whether a worker may have a route; `None` if it must be asked.
+    pub(super) fn has_route(&self, worker: WorkerId, path: &str) -> Option<bool> {
+        let (has, expiry) = *self.routes.lock().get(&route_key(worker, path))?;
+        (clock::now() < expiry).then_some(has)
+    }
+
+    /// `has` is `None` if the worker has not responded.
+    pub(super) fn set_route(&self, worker: WorkerId, path: &str, has: Option<bool>) {
+        let lifetime = has.map_or(SILENCE_LIFETIME, |_| ROUTE_LIFETIME);
+        self.routes.lock().put(
+            route_key(worker, path),
+            (has != Some(false), clock::now() + lifetime),
+        );
     }
 
     pub(super) fn function_of(&self, caller: &Caller, model: &str) -> Option<FunctionId> {
@@ -90,6 +117,10 @@ impl Objects {
 
 fn path_key(caller: &Caller, path: &str) -> Hash {
     hash(&[caller.tenant.0.as_bytes(), &caller.owner.0, path.as_bytes()])
+}
+
+fn route_key(worker: WorkerId, path: &str) -> Hash {
+    hash(&[worker.0.as_bytes(), path.as_bytes()])
 }
 
 fn model_key(caller: &Caller, model: &str) -> Hash {

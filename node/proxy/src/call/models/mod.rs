@@ -41,6 +41,9 @@ const COMPRESSED_FOR_LIST: &str =
 const NEEDS_MODEL: &str =
     "this function allows only some models, so the request must name one and no other";
 
+const AMBIGUOUS_CHANGE: &str =
+    "several workers may have this model, so name it once, in an uncompressed JSON body";
+
 /// The workers that can serve a call.
 pub(super) struct Narrowed {
     pub(super) versions: Arc<[Arc<Version>]>,
@@ -224,9 +227,19 @@ impl<'a, J: SessionService> Narrower<'a, J> {
         Ok(match question {
             ByWorkers::Object(path) => self.by_object(narrowed, &path).await?,
             ByWorkers::Everywhere(model, change) => {
-                everywhere::narrow(pool, narrowed, &model, change).await?
+                let terms = Terms {
+                    versions: narrowed.versions.clone(),
+                    ..self.selection.terms.clone()
+                };
+                let drained = ask::among(&terms, self.selection.chosen, |version| {
+                    self.call.cx.balancer.drained_workers(version)
+                });
+                everywhere::narrow(pool, narrowed, drained, &model, change).await?
             }
             _ if pool.candidates.len() < 2 => narrowed,
+            ByWorkers::Ambiguous => {
+                return Err(CallError::with_detail(Fault::NoModel, AMBIGUOUS_CHANGE).into());
+            }
             ByWorkers::Merge { has_copies } => match pool.merged_list(has_copies).await? {
                 Some(list) => {
                     return Err(Stop::Respond(Box::new(local::with_body(
@@ -239,8 +252,9 @@ impl<'a, J: SessionService> Narrower<'a, J> {
             },
             ByWorkers::Route(path) if narrowed.eligible == Eligible::All => {
                 pool.drop_unweighted();
-                let holder = pool.holder(path).await?;
-                narrowed.held_by(holder)
+                let is_narrower = pool.keep_with_route(path).await?;
+                narrowed
+                    .held_by(holder_of(&Vec::from_iter(&pool.candidates)).filter(|_| is_narrower))
             }
             ByWorkers::Installed(model) => {
                 narrowed.held_by(holder_of(&pool.listers(&model).await?.found))

@@ -63,6 +63,8 @@ pub(super) enum ByWorkers<'a> {
     Installed(Arc<str>),
     /// All that list this model.
     Everywhere(Arc<str>, ModelChange),
+    /// The same, but the node can't read the model that a server may find.
+    Ambiguous,
     /// One that lists this base model, and otherwise the same one for all uploads of a user.
     Fixed(Option<&'a str>),
 }
@@ -134,6 +136,12 @@ pub(super) fn plan(facts: Facts<'_>) -> Plan<'_> {
             }
         }
         (Some(Class::ChangeModel(change)), _, Some(model)) => ByWorkers::Everywhere(model, change),
+        (Some(Class::ChangeModel(_)), ..)
+            if fields.is_some_and(|fields| fields.reading != Reading::Complete)
+                && facts.has_body =>
+        {
+            ByWorkers::Ambiguous
+        }
         (.., Some(model)) => ByWorkers::Installed(model),
         (_, Subject::Base | Subject::Upload, _) => {
             ByWorkers::Fixed(fields.and_then(|fields| route.base(fields)))

@@ -75,6 +75,10 @@ impl Ollama {
             .into_iter()
             .find(|name| !name.is_empty())
             .unwrap_or_default()
+            .to_lowercase();
+        let model = model
+            .trim_start_matches("registry.ollama.ai/library/")
+            .trim_end_matches(":latest")
             .to_owned();
         let (status, value) = match parts.uri.path() {
             "/api/pull" if body["stream"] == false => self.pull(model).await,
