@@ -12,6 +12,7 @@
 //! | [`port`] | the worker port, where sidecars connect |
 //! | [`peer`] | connections between nodes |
 //! | [`telemetry`] | the access log, counters and recent events |
+//! | `outcome` | whether a call has failed, and whose fault that was |
 //! | [`auth`] | credentials, and the callers behind them |
 //! | [`tunnel`], [`relay`] | one running tunnel, and those that pass through this node |
 //! | [`health`] | failing and stalled workers |
@@ -26,6 +27,7 @@ pub mod health;
 pub mod io;
 pub mod listen;
 mod llm;
+mod outcome;
 pub mod peer;
 pub mod port;
 pub mod proxies;

@@ -24,10 +24,11 @@ use super::stop::CallError;
 use crate::admission::{CallRequest, Eligible};
 use crate::auth::identity::Caller;
 use crate::health::{Watched, is_grpc_probe};
+use crate::llm::table::Class;
+use crate::outcome::Ending;
 use crate::relay::AttemptId;
 use crate::session::SessionHandle;
 use crate::session::SessionService;
-use crate::telemetry::access_log::Ending;
 use crate::timeouts;
 use crate::tunnel::{CallKind, WorkerStream};
 use crate::upstream::Purpose;
@@ -103,8 +104,6 @@ struct Forwarder<'a, 'p, J: SessionService> {
     progress: &'a mut Progress<'p>,
     /// The worker's response contains its version's session header.
     is_session_issued: bool,
-    /// The last attempt had the server's key, and so no credential of the client.
-    has_server_key: bool,
 }
 
 pub(super) async fn run<J: SessionService>(
@@ -118,7 +117,6 @@ pub(super) async fn run<J: SessionService>(
         call,
         progress,
         is_session_issued: false,
-        has_server_key: false,
     };
     let ending = {
         let forward = pin!(forwarder.forward(exchange, prepared));
@@ -416,8 +414,12 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
         // A management route may need a key of its own.
         let replaces =
             || prepared.terms.prefers_server_key(version) && !self.call.route.is_management();
-        self.has_server_key =
+        let has_server_key =
             request_head::add_server_key(&mut request, stream.overrides(), replaces);
+        exchange.has_own_key = !has_server_key
+            && (info.forward_credentials
+                || !request_head::is_authorization(&parts.headers, prepared.source))
+            && parts.headers.contains_key(AUTHORIZATION);
         if let Some(header) = prepared.terms.interfaces.session_header(version) {
             envelope::unwrap(request.headers_mut(), header, prepared.located.envelope_key)
                 .inspect_err(|_| {
@@ -461,6 +463,8 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
             && !prepared.request.unslotted
             && prepared.terms.interfaces.is_openai(version);
         exchange.reads_model = !prepared.has_model;
+        exchange.runs_model = self.call.route.class() == Some(Class::Run)
+            && prepared.terms.interfaces.is_openai(version);
         exchange.keeps_errors = matches!(&prepared.located.backend, Backend::Stateless(assignment) if assignment.may_fail_over());
         let tunnel = stream.count_call(self.progress.log.trace);
         self.progress.log.sent(tunnel, request.headers_mut());
@@ -481,17 +485,9 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
             return;
         };
         let version = prepared.located.version;
-        let has_own = || {
-            !self.has_server_key
-                && self.call.parts.headers.contains_key(AUTHORIZATION)
-                && (!request_head::is_authorization(&self.call.parts.headers, prepared.source)
-                    || prepared
-                        .terms
-                        .forwards_credentials(prepared.caller.tenant, version))
-        };
         if status != StatusCode::UNAUTHORIZED {
             worker.note_authorized();
-        } else if !has_own() && !self.call.route.is_management() {
+        } else if !exchange.has_own_key && !self.call.route.is_management() {
             worker.note_unauthorized(prepared.terms.interfaces.is_openai(version));
         }
     }

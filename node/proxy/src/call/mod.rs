@@ -38,8 +38,9 @@ pub use models::memory::Objects;
 pub use rewrite::headers::{CookiePolicy, SUBJECT_RULE, is_unambiguous_subject};
 
 use crate::llm::route::Route;
+use crate::outcome::Ending;
 use crate::session::SessionService;
-use crate::telemetry::access_log::{AccessLog, Ending};
+use crate::telemetry::access_log::AccessLog;
 use exchange::body::Source;
 use exchange::responder::Responder;
 use exchange::upgrade::Upgrade;
@@ -185,8 +186,7 @@ pub(crate) fn serve<J: SessionService>(
             Ending::Carried(End::Cancelled) => !exchange.is_answered(),
             _ => false,
         };
-        log.grpc_status = exchange.grpc_status();
-        log.has_stalled = exchange.has_stalled;
+        log.facts = exchange.facts();
         log.worker = exchange.worker().cloned();
         let report = exchange.take_report();
         log.finish(

@@ -9,8 +9,9 @@ use super::local::probe;
 use super::rewrite::{cors, headers};
 use super::stop::{CallError, Reason, Stop};
 use crate::auth::identity::Caller;
+use crate::outcome::Ending;
 use crate::session::SessionService;
-use crate::telemetry::access_log::{AccessLog, BY_OPERATOR, Ending};
+use crate::telemetry::access_log::AccessLog;
 use http::header::{CACHE_CONTROL, HeaderValue, ORIGIN};
 use pontoon_net::random;
 use pontoon_proto::fault::{Blame, Fault};
@@ -77,7 +78,7 @@ impl<'a> Progress<'a> {
         call: &Call<'_, J>,
         exchange: &mut Exchange,
     ) -> Ending {
-        self.log.reason = Some(BY_OPERATOR);
+        self.log.reason = Some("an operator has ended the call");
         let end = exchange.abort();
         if exchange.is_answered() {
             return Ending::Carried(end);

@@ -1,10 +1,9 @@
 //! Passive health checking of workers, from this node's calls, for each of their models.
 //!
-//! Each attempt of a call has a [`Watch`], which reports its [`failure`] or its [`output`] to its [`worker`]'s health for its
+//! Each attempt of a call has a [`Watch`], which reports its outcome or its [`output`] to its [`worker`]'s health for its
 //! [`model`]. Those events drive a [`state`] machine. The [`table`] of a [`version`] turns all states into the [`HealthState`]s by which
 //! workers are ranked. Once a second, [`sweep`] finds stalled calls, and exchanges [`reports`] with the other nodes.
 
-mod failure;
 mod fleet;
 mod model;
 mod output;
@@ -16,14 +15,13 @@ mod version;
 mod watch;
 mod worker;
 
-pub(crate) use failure::CallFailure;
 pub use fleet::{Facts, Fleet};
 pub(crate) use output::{OutputFilter, is_grpc_probe};
 pub use reports::{Problem, Reports};
 pub use table::Model;
 pub(crate) use table::{HealthState, HealthStates};
 pub(crate) use version::VersionHealth;
-pub(crate) use watch::{HealthCell, Outcome, Watch, Watched};
+pub(crate) use watch::{HealthCell, Watch, Watched};
 pub(crate) use worker::WorkerHealth;
 
 use parking_lot::Mutex;

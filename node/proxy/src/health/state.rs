@@ -7,7 +7,7 @@
 //!
 //! Output leads back to `Trusted` from any state. The other two states get trial calls, so that there can be some.
 
-use super::failure::CallFailure;
+use crate::outcome::CallFailure;
 use pontoon_proto::backoff::Backoff;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -132,8 +132,8 @@ impl Table {
 mod tests {
     use super::HealthState::{Ejected, Failing, TrialDue};
     use super::*;
-    use crate::health::CallFailure;
     use crate::health::state::{FAILURES, Verdict};
+    use crate::outcome::CallFailure;
     use pontoon_net::clock;
     use std::time::Duration;
 

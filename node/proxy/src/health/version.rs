@@ -85,7 +85,7 @@ impl VersionHealth {
 impl VersionHealth {
     /// Makes a worker fail for calls without a model.
     pub(crate) fn fail(&self, worker: WorkerId, now: Instant) {
-        let verdict = super::state::Verdict::Failure(super::CallFailure::Lost);
+        let verdict = super::state::Verdict::Failure(crate::outcome::CallFailure::Lost);
         for _ in 0..super::state::FAILURES {
             self.step(
                 &None,

@@ -1,10 +1,10 @@
 //! `Watch` follows one attempt of a call, and reports its waiting, its output and its end to the health of its worker.
 
-use super::failure::CallFailure;
 use super::model::ModelHealth;
 use super::state::{Event, Verdict};
 use super::table::Model;
 use super::worker::WorkerHealth;
+use crate::outcome::{CallFailure, Outcome};
 use pontoon_net::clock;
 use std::fmt;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -60,18 +60,7 @@ pub(crate) struct Watched {
     pub(crate) expects_output: bool,
 }
 
-/// The end of an attempt.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    Succeeded,
-    Failed(CallFailure),
-    /// The client left after a successful response had begun. Many close a stream after its last event.
-    Left,
-    /// Any other end, such as a rejection by the worker.
-    Unknown,
-}
-
-/// One attempt. Dropping it ends it with [`Outcome::Unknown`].
+/// One attempt. Dropping it ends it without a verdict.
 pub(crate) struct Watch {
     cell: HealthCell,
     call: Watched,
@@ -81,6 +70,8 @@ pub(crate) struct Watch {
     key: Option<usize>,
     has_stalled: bool,
     has_content: bool,
+    /// A successful response has begun.
+    has_responded: bool,
     phase: Phase,
 }
 
@@ -103,6 +94,7 @@ impl Watch {
             key: None,
             has_stalled: false,
             has_content: false,
+            has_responded: false,
             phase: Phase::WaitsForClient,
         };
         watch.catch_up();
@@ -139,6 +131,10 @@ impl Watch {
         }
     }
 
+    pub(crate) fn responded(&mut self) {
+        self.has_responded = true;
+    }
+
     /// The response has data other than comments. It may be too early to be output.
     pub(crate) fn content(&mut self) {
         self.has_content = true;
@@ -157,7 +153,9 @@ impl Watch {
     pub(crate) fn end(&mut self, outcome: Outcome) {
         if matches!(self.phase, Phase::WaitsForClient | Phase::WaitsForWorker) {
             self.phase = Phase::Ended(outcome);
-            if let (Outcome::Failed(CallFailure::Lost), Some(worker)) = (outcome, self.cell.get()) {
+            if let (Outcome::WorkerError(Some(CallFailure::Lost)), Some(worker)) =
+                (outcome, self.cell.get())
+            {
                 worker.seen.lock().lost = Some(clock::now());
             }
         }
@@ -218,20 +216,23 @@ impl Watch {
     }
 
     fn verdict(&self, outcome: Outcome) -> Verdict {
+        // Many clients close a stream after its last event.
+        let has_left = outcome == Outcome::Cancelled && self.has_responded;
         match outcome {
             Outcome::Succeeded => Verdict::Success,
-            Outcome::Failed(failure) => Verdict::Failure(failure),
+            Outcome::WorkerError(Some(failure)) => Verdict::Failure(failure),
             // A subscription may be silent after its first message. A hung HTTP server still sends its first event.
-            Outcome::Left if self.has_content && self.call.is_grpc => Verdict::Success,
+            _ if has_left && self.has_content && self.call.is_grpc => Verdict::Success,
             _ if self.has_stalled => Verdict::Failure(CallFailure::Stall),
-            Outcome::Left if self.has_content || !self.call.expects_output => Verdict::Success,
-            Outcome::Left | Outcome::Unknown => Verdict::None,
+            _ if has_left && (self.has_content || !self.call.expects_output) => Verdict::Success,
+            // A broken engine still validates requests, so a rejection is no success.
+            _ => Verdict::None,
         }
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        self.end(Outcome::Unknown);
+        self.end(Outcome::WorkerError(None));
     }
 }

@@ -3,6 +3,7 @@
 //! The response passes through a small window, which is searched when it is full and at the end. The patterns end with an
 //! unescaped quote, so the text of a prompt or a completion can't match.
 
+use super::events::{self, ErrorEvent};
 use http::HeaderMap;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use memchr::memmem::Finder;
@@ -44,7 +45,11 @@ pub(crate) struct TokenReader {
     is_readable: bool,
     /// The model is not known from the request, and no window has been searched yet.
     needs_model: bool,
+    is_stream: bool,
     window: Vec<u8>,
+    /// The window no longer has the start of the response.
+    has_moved: bool,
+    error: Option<ErrorEvent>,
     model: Option<Arc<str>>,
     usage: Counts,
     /// The counts in a server's own fields, which apply if there is no `usage`.
@@ -172,6 +177,8 @@ impl TokenReader {
             .is_none_or(|coding| coding == "identity");
         Self {
             is_readable: is_plain && !is_binary,
+            is_stream: kind.starts_with(b"text/event-stream")
+                || kind.starts_with(b"application/x-ndjson"),
             needs_model,
             ..Self::default()
         }
@@ -182,18 +189,34 @@ impl TokenReader {
             if self.window.len() == WINDOW {
                 self.search();
                 self.window.drain(..WINDOW - OVERLAP);
+                self.has_moved = true;
             }
             let (now, later) = data.split_at(data.len().min(WINDOW - self.window.len()));
             self.window.reserve_exact(WINDOW - self.window.len());
             self.window.extend_from_slice(now);
+            if self.is_stream {
+                events::follow(&mut self.error, &self.window, !self.has_moved);
+            }
             data = later;
         }
     }
 
-    pub(crate) fn finish(mut self) -> Report {
+    /// The last event so far, if it is an error.
+    pub(crate) fn error_event(&self) -> Option<ErrorEvent> {
+        self.error
+    }
+
+    /// The counts of a stream that is not `is_whole`, or that ends in an error, apply only if they were final.
+    pub(crate) fn finish(mut self, is_whole: bool) -> Report {
         self.search();
+        let is_final = self.error.is_none()
+            && (is_whole || !self.is_stream || !events::is_unfinished(&self.window));
         Report {
-            tokens: self.usage.tokens().or(self.native.tokens()),
+            tokens: self
+                .usage
+                .tokens()
+                .or(self.native.tokens())
+                .filter(|_| is_final),
             model: self.model,
         }
     }
@@ -292,9 +315,62 @@ mod tests {
                     reader.observe(data);
                     prop_assert!(reader.window.capacity() <= WINDOW);
                 }
-                let tokens = reader.finish().tokens.map(|one| [one.input, one.cached, one.output]);
+                let tokens = reader.finish(true).tokens.map(|one| [one.input, one.cached, one.output]);
                 prop_assert_eq!(tokens, expected, "{}", template);
             }
+        }
+    }
+
+    fn read_stream(text: &str, frame: usize) -> TokenReader {
+        let headers = HeaderMap::from_iter([(CONTENT_TYPE, "text/event-stream".parse().unwrap())]);
+        let mut reader = TokenReader::new(&headers, false);
+        text.as_bytes()
+            .chunks(frame)
+            .for_each(|data| reader.observe(data));
+        reader
+    }
+
+    proptest! {
+        #[test]
+        fn c_eje_1_only_an_error_in_the_last_event_counts(padding in 0..3 * WINDOW, frame in 1..2 * WINDOW) {
+            let server = Some(ErrorEvent::OfServer);
+            for (template, expected) in [
+                ("{\"done\":false,\"x\":\"$\"}\n{\"error\":\"$\"}\n", server),
+                ("data: {\"error\": {\"code\": 500, \"message\": \"$\"}}\r\n\r\n: ping\n\ndata: [DONE]\n\n", server),
+                ("event: error\ndata: {\"type\":\"error\",\"error\":{\"message\":\"$\"}}\n\n", server),
+                ("data: {}\n\nerror: {\"message\":\"$\"}\n\n", server),
+                ("data: {\"x\":\"$\"}\n\ndata: {\"error\":{\"code\":400}}\n\n", Some(ErrorEvent::OfClient)),
+                ("data: {\"error\":\"$\"}\n\ndata: {\"choices\":[]}\n\n", None),
+                ("data: {\"error\":null,\"x\":\"$\"}\n\n", None),
+                ("{\"message\":{\"x\":\"$\",\"arguments\":{\"error\":1}}}\n", None),
+            ] {
+                let reader = read_stream(&template.replace('$', &"x".repeat(padding)), frame);
+                prop_assert_eq!(reader.error_event(), expected, "{}", template);
+            }
+        }
+    }
+
+    #[test]
+    fn o_use_1_stream_that_is_cut_before_its_final_counts_has_none() {
+        let start = "data: {\"type\":\"message_start\",\"usage\":{\"input_tokens\":5,\"output_tokens\":0}}\n\n";
+        let running = "data: {\"choices\":[{\"finish_reason\": null}],\"usage\":{\"completion_tokens\":2}}\n\n";
+        for (text, expected) in [
+            (start.to_owned(), None),
+            (
+                format!("{start}data: {{\"type\":\"content_block_delta\"}}\n\n"),
+                None,
+            ),
+            (
+                format!(
+                    "{start}data: {{\"type\":\"message_delta\",\"usage\":{{\"output_tokens\":9}}}}\n\n"
+                ),
+                Some(9),
+            ),
+            (running.to_owned(), None),
+            (format!("{running}data: [DONE]\n\n"), Some(2)),
+        ] {
+            let tokens = read_stream(&text, 7).finish(false).tokens;
+            assert_eq!(tokens.map(|one| one.output), expected, "{text}");
         }
     }
 
@@ -302,6 +378,6 @@ mod tests {
     fn o_use_1_model_comes_from_the_first_event() {
         let mut reader = TokenReader::new(&HeaderMap::new(), true);
         reader.observe(br#"data: {"model": "qwen"} data: {"model":"other"}"#);
-        assert_eq!(reader.finish().model.as_deref(), Some("qwen"));
+        assert_eq!(reader.finish(true).model.as_deref(), Some("qwen"));
     }
 }

@@ -5,14 +5,14 @@
 
 use super::counters::Counters;
 use super::log_limiter::LogLimiter;
-use super::traffic::{Finished, Status};
+use super::traffic::Finished;
 use super::usage::{Group, Totals};
 use crate::auth::identity::Caller;
-use crate::health::WorkerHealth;
-use crate::health::{CallFailure, Model};
+use crate::health::{Model, WorkerHealth};
+use crate::llm::events::ErrorEvent;
 use crate::llm::tokens::Report;
-use h2::Reason;
-use http::{HeaderMap, StatusCode, request};
+use crate::outcome::{CallFailure, End, Ending, Facts, GRPC_SERVER_ERRORS, Outcome};
+use http::{HeaderMap, request};
 use pontoon_net::clock;
 use pontoon_net::log;
 use pontoon_net::traces::{self, Span};
@@ -29,12 +29,6 @@ const PATH_MAX: usize = 256;
 
 /// Maximum logged length of a method. Clients can invent their own.
 const METHOD_MAX: usize = 32;
-
-/// A client that leaves after waiting this long for a worker has probably timed out, so its call counts as failed.
-const ABANDONED_AFTER: Duration = Duration::from_secs(1);
-
-/// The reason of a call that `pontoon session end` has aborted, which is no failure of its function.
-pub(crate) const BY_OPERATOR: &str = "an operator has ended the call";
 
 /// The entry of one call, filled in as the call proceeds.
 pub(crate) struct AccessLog {
@@ -55,8 +49,7 @@ pub(crate) struct AccessLog {
     pub(crate) is_cheap: bool,
     /// It holds a slot itself, from its first attempt on.
     pub(crate) is_stateless: bool,
-    /// It has stalled, and has ended without output.
-    pub(crate) has_stalled: bool,
+
     /// When the wait for a worker began; set once the caller is authorized for the function.
     pub(crate) admitted_at: Option<Instant>,
     /// The time from then to the first attempt, and between attempts.
@@ -71,44 +64,11 @@ pub(crate) struct AccessLog {
     pub(crate) remembered: Option<bool>,
     /// Why the call was rejected, or got no slot.
     pub(crate) reason: Option<&'static str>,
-    /// The `grpc-status` of the worker's response.
-    pub(crate) grpc_status: Option<u8>,
+    pub(crate) facts: Facts,
     attempts: u32,
     /// The number of the last attempt's tunnel, as in that tunnel's own log line.
     tunnel: Option<NonZeroU64>,
     span: Span,
-}
-
-/// How an attempt ended.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum End {
-    /// Both directions completed.
-    Whole(StatusCode),
-    /// The client reset the stream or left.
-    Cancelled,
-    /// The worker reset the stream, and the reset was forwarded.
-    WorkerReset(Reason),
-    /// The tunnel broke before any response; nothing was sent to the client.
-    Failed {
-        /// The worker has certainly not processed the call, so a retry is safe.
-        again: bool,
-    },
-    /// The tunnel broke after the response had begun: the client's stream was reset (C-ERR-10).
-    Broken,
-    /// The request can't be sent.
-    Unsendable(Fault),
-}
-
-/// How a call ended, for the log and the counters.
-pub(crate) enum Ending {
-    /// The node responded itself: health, info, or an absorbed call.
-    Here,
-    /// The call was forwarded to a worker.
-    Carried(End),
-    /// The node responded with an error.
-    Fault(Fault),
-    /// The client left before the call was forwarded.
-    LeftEarly,
 }
 
 impl AccessLog {
@@ -128,14 +88,14 @@ impl AccessLog {
             is_model_function: false,
             is_cheap: false,
             is_stateless: false,
-            has_stalled: false,
+
             version: None,
             session: None,
             wanted: None,
             worker: None,
             remembered: None,
             reason: None,
-            grpc_status: None,
+            facts: Facts::default(),
             attempts: 0,
             tunnel: None,
             span: traces::request("call", &request.headers),
@@ -198,7 +158,11 @@ impl AccessLog {
             .response_at
             .map(|at| at.saturating_duration_since(self.started_at));
         let queued = self.queued.or_else(|| Some(self.admitted_at?.elapsed()));
-        let counted = self.status(ending, queued);
+        self.facts.waited_in_vain = queued.filter(|_| self.attempts == 0);
+        let counted = Outcome::of_call(ending, self.facts);
+        if self.facts.error_event.is_some() {
+            self.reason = Some("the stream has ended in an error event");
+        }
         let tokens = report.as_ref().and_then(|report| report.tokens);
         let finished = Finished {
             tokens: match tokens {
@@ -207,8 +171,8 @@ impl AccessLog {
             },
             function: self.admitted_at.and(self.function),
             model: self.model.as_ref().filter(|_| self.is_model_known).cloned(),
-            cause: counted.is_failure().then(|| self.cause(ending)),
-            status: counted,
+            cause: counted.is_failure().then(|| self.cause(ending, counted)),
+            outcome: counted,
             duration: total,
             first_byte,
             queued,
@@ -223,7 +187,7 @@ impl AccessLog {
         let method = &method[..method.len().min(METHOD_MAX)];
         let path = request.uri.path();
         let path = &path[..path.floor_char_boundary(PATH_MAX)];
-        let is_whole = status.is_some();
+        let is_whole = status.is_some() && self.facts.error_event.is_none();
         if self.span.is_recorded() {
             self.describe(method, path, outcome, ending);
         }
@@ -241,7 +205,7 @@ impl AccessLog {
         let failed_at = self.worker.clone().filter(|_| {
             matches!(
                 counted,
-                Status::WorkerError | Status::Unavailable | Status::Cancelled
+                Outcome::WorkerError(_) | Outcome::Unavailable | Outcome::Cancelled
             )
         });
         let problem = failed_at
@@ -310,7 +274,7 @@ impl AccessLog {
             .map(|(at, queued)| call.duration.saturating_sub(at - self.started_at + queued));
         let totals = Totals {
             calls: 1,
-            failures: call.status.is_failure().into(),
+            failures: call.outcome.is_failure().into(),
             slot_us: slot_time.unwrap_or_default().as_micros() as u64,
             tokens: call.tokens,
         };
@@ -325,8 +289,11 @@ impl AccessLog {
     }
 
     /// The cause of a failure, for operators.
-    fn cause(&self, ending: &Ending) -> String {
-        match (ending, self.grpc_status) {
+    fn cause(&self, ending: &Ending, outcome: Outcome) -> String {
+        match (ending, self.facts.grpc_status) {
+            _ if outcome == Outcome::WorkerError(Some(CallFailure::ErrorEvent)) => {
+                "an error event from a worker".to_owned()
+            }
             (Ending::Fault(fault), _) => self.reason.unwrap_or(fault.row().text).to_owned(),
             (Ending::Carried(End::Whole(_)), Some(code @ 1..)) => {
                 format!("gRPC status {code} from a worker")
@@ -335,33 +302,8 @@ impl AccessLog {
                 format!("status {} from a worker", status.as_u16())
             }
             (Ending::LeftEarly, _) => "the client left the queue".to_owned(),
-            _ if self.has_stalled => "no output from a worker".to_owned(),
+            _ if self.facts.has_stalled => "no output from a worker".to_owned(),
             _ => "a broken response".to_owned(),
-        }
-    }
-
-    fn status(&self, ending: &Ending, queued: Option<Duration>) -> Status {
-        match ending {
-            Ending::Here => Status::Ok,
-            _ if self.reason == Some(BY_OPERATOR) => Status::Cancelled,
-            Ending::LeftEarly if self.attempts == 0 && queued >= Some(ABANDONED_AFTER) => {
-                Status::Abandoned
-            }
-            Ending::Carried(End::Cancelled) if self.has_stalled => Status::WorkerError,
-            Ending::LeftEarly | Ending::Carried(End::Cancelled) => Status::Cancelled,
-            Ending::Fault(fault) => match fault.row().http_status {
-                429 => Status::Limited,
-                500.. => Status::Unavailable,
-                _ => Status::ClientError,
-            },
-            Ending::Carried(End::Whole(status)) => match (status.as_u16(), self.grpc_status) {
-                (500.., _) => Status::WorkerError,
-                (status, code) if CallFailure::of(status, code).is_some() => Status::WorkerError,
-                (_, Some(code)) if GRPC_SERVER_ERRORS.contains(&code) => Status::WorkerError,
-                (400.., _) | (_, Some(1..)) => Status::ClientError,
-                _ => Status::Ok,
-            },
-            Ending::Carried(_) => Status::WorkerError,
         }
     }
 
@@ -388,26 +330,24 @@ impl AccessLog {
         if let Some(status) = status {
             span.set("http.response.status_code", i64::from(status));
         }
-        if let Some(code) = self.grpc_status {
+        if let Some(code) = self.facts.grpc_status {
             span.set("rpc.grpc.status_code", i64::from(code));
         }
         if let Ending::Fault(fault) = ending {
             span.set("pontoon.fault", fault.row().label);
         }
-        if let Some(error) = server_error(ending, outcome, self.grpc_status) {
+        if let Some(error) = server_error(ending, outcome, self.facts) {
             span.set("error.type", error.clone());
             span.fail(error);
         }
     }
 }
 
-/// The gRPC codes that are errors of the server: UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and DATA_LOSS.
-const GRPC_SERVER_ERRORS: [u8; 6] = [2, 4, 12, 13, 14, 15];
-
 /// The `error.type` of a server span, if the call failed. By OpenTelemetry's conventions for HTTP and gRPC, a mistake of the
 /// client (4xx) is not an error of the server.
-fn server_error(ending: &Ending, outcome: &str, grpc_status: Option<u8>) -> Option<String> {
+fn server_error(ending: &Ending, outcome: &str, facts: Facts) -> Option<String> {
     match ending {
+        _ if facts.error_event == Some(ErrorEvent::OfServer) => Some("error event".to_owned()),
         Ending::Here | Ending::LeftEarly | Ending::Carried(End::Cancelled) => None,
         Ending::Fault(fault) => {
             (fault.row().http_status >= 500).then(|| fault.row().label.to_owned())
@@ -415,7 +355,8 @@ fn server_error(ending: &Ending, outcome: &str, grpc_status: Option<u8>) -> Opti
         Ending::Carried(End::Whole(status)) if status.is_server_error() => {
             Some(status.as_str().to_owned())
         }
-        Ending::Carried(End::Whole(_)) => grpc_status
+        Ending::Carried(End::Whole(_)) => facts
+            .grpc_status
             .filter(|code| GRPC_SERVER_ERRORS.contains(code))
             .map(|code| code.to_string()),
         Ending::Carried(_) => Some(outcome.to_owned()),

@@ -4,7 +4,7 @@ use super::body::Source;
 use super::{End, Exchange};
 use crate::call::rewrite::grpc_web::GrpcWeb;
 use crate::call::rewrite::headers;
-use crate::health::CallFailure;
+use crate::outcome::Outcome;
 use bytes::{Bytes, BytesMut};
 use h2::Reason;
 use http::{Response, StatusCode};
@@ -30,8 +30,10 @@ impl Exchange {
         self.keeps_errors
             && self.can_repeat()
             && head.status() != StatusCode::GATEWAY_TIMEOUT
-            && CallFailure::of(head.status().as_u16(), headers::grpc_status(head.headers()))
-                .is_some()
+            && matches!(
+                self.outcome_of_head(head.status(), headers::grpc_status(head.headers())),
+                Outcome::WorkerError(Some(_))
+            )
     }
 
     /// Reads an error response, which frees its worker, and fails the attempt.

@@ -421,11 +421,15 @@ impl Flow {
                     // Empty frames are dropped, because h2 counts those that we would send.
                     if !frame.is_empty() {
                         self.remember(&frame);
-                        if let Some(filter) = &mut self.output {
-                            filter.observe(&frame);
-                        }
                         if let Some(reader) = &mut self.tokens {
                             reader.observe(&frame);
+                        }
+                        let is_error = self
+                            .tokens
+                            .as_ref()
+                            .is_some_and(|reader| reader.error_event().is_some());
+                        if let Some(filter) = self.output.as_mut().filter(|_| !is_error) {
+                            filter.observe(&frame);
                         }
                         self.buffer.push(frame);
                     }

@@ -22,7 +22,7 @@ pub(crate) mod stream_error;
 pub(crate) mod upgrade;
 mod verdict;
 
-pub(super) use crate::telemetry::access_log::End;
+pub(super) use crate::outcome::End;
 
 use super::rewrite::grpc_web::GrpcWeb;
 use super::rewrite::{cors, headers};
@@ -82,7 +82,11 @@ pub(super) struct Exchange {
     tunnel: Option<Arc<TunnelState>>,
     watch: Option<Watch>,
     /// The last attempt has stalled, and has ended without output.
-    pub(super) has_stalled: bool,
+    has_stalled: bool,
+    /// The request runs a model on a version with `--api openai`.
+    pub(super) runs_model: bool,
+    /// The last attempt has the client's own credential for the server.
+    pub(super) has_own_key: bool,
     /// An error response fails this attempt, and is kept in case no other worker does better.
     pub(super) keeps_errors: bool,
     first: Option<Box<FirstResponse>>,
@@ -105,6 +109,8 @@ pub(super) struct Exchange {
     pub(super) web: Option<GrpcWeb>,
     /// The origin of the page that made such a call.
     pub(super) web_origin: Option<Box<HeaderValue>>,
+    /// An operator has ended the call.
+    is_aborted: bool,
     /// An attempt has failed after it may have reached the worker.
     maybe_delivered: bool,
     /// A worker has reset an attempt with `REFUSED_STREAM`.
@@ -138,6 +144,8 @@ impl Exchange {
             tunnel: None,
             watch: None,
             has_stalled: false,
+            runs_model: false,
+            has_own_key: false,
             keeps_errors: false,
             first: None,
             others: None,
@@ -149,6 +157,7 @@ impl Exchange {
             repeats: false,
             web: None,
             web_origin: None,
+            is_aborted: false,
             maybe_delivered: false,
             was_refused: false,
         }
@@ -209,14 +218,11 @@ impl Exchange {
         }
     }
 
-    /// The `grpc-status` of the worker's response.
-    pub(super) fn grpc_status(&self) -> Option<u8> {
-        self.down.as_ref().and_then(Flow::grpc_status)
-    }
-
     /// The report of an LLM server's successful response.
     pub(super) fn take_report(&mut self) -> Option<Report> {
-        Some(self.down.as_mut()?.tokens.take()?.finish())
+        let down = self.down.as_mut()?;
+        let is_whole = down.is_done();
+        Some(down.tokens.take()?.finish(is_whole))
     }
 
     /// The id of the last attempt, if it was speculative.
@@ -551,6 +557,7 @@ impl Exchange {
 
     /// Resets both directions, as far as they have begun.
     pub(super) fn abort(&mut self) -> End {
+        self.is_aborted = true;
         if let Some(down) = &mut self.down {
             down.reset(Reason::CANCEL);
         }

@@ -182,7 +182,7 @@ impl Exchange {
             return End::Failed { again: false };
         }
         if let Some(mut watch) = self.watch.take() {
-            watch.end(crate::health::Outcome::Succeeded);
+            watch.end(crate::outcome::Outcome::Succeeded);
         }
         if upgrade.is_websocket() {
             headers::select_protocol(offered, head.headers_mut());

@@ -2,9 +2,10 @@
 
 use super::flow::Flow;
 use super::{End, Exchange};
-use crate::health::{CallFailure, Outcome, OutputFilter, Watch, Watched};
+use crate::health::{OutputFilter, Watch, Watched};
+use crate::outcome::{Facts, Outcome};
 use crate::tunnel::WorkerStream;
-use h2::Reason;
+
 use http::{Response, StatusCode};
 use std::sync::Arc;
 
@@ -12,19 +13,49 @@ impl Exchange {
     /// Without `watched`, the attempt has no effect on its worker's health.
     pub(crate) fn begin_attempt(&mut self, stream: &WorkerStream, watched: Option<Watched>) {
         self.attempts += 1;
+        self.has_stalled = false;
         let tunnel = self.tunnel.insert(Arc::clone(stream.state()));
         self.watch = watched.map(|call| Watch::begin(tunnel.health.clone(), call));
     }
 
+    /// The facts about the last attempt that decide its outcome.
+    pub(crate) fn facts(&self) -> Facts {
+        let down = self.down.as_ref();
+        let tokens = down
+            .and_then(|down| down.tokens.as_ref())
+            .filter(|_| self.runs_model);
+        Facts {
+            grpc_status: down.and_then(Flow::grpc_status),
+            error_event: tokens.and_then(|reader| reader.error_event()),
+            is_keyless_run: self.runs_model && !self.has_own_key,
+            was_closed_here: self
+                .tunnel
+                .as_ref()
+                .is_some_and(|tunnel| tunnel.was_ended_here()),
+            has_stalled: self.has_stalled,
+            is_ended_by_operator: self.is_aborted,
+            waited_in_vain: None,
+        }
+    }
+
+    /// The outcome of an attempt whose response ends with these headers.
+    pub(super) fn outcome_of_head(&self, status: StatusCode, grpc_status: Option<u8>) -> Outcome {
+        Outcome::of_attempt(
+            &End::Whole(status),
+            Facts {
+                grpc_status,
+                ..self.facts()
+            },
+        )
+    }
+
     /// Reports an error without waiting for its body, so that the next call can avoid the worker.
     pub(super) fn watch_head(&mut self, status: StatusCode, grpc_status: Option<u8>) {
-        let outcome = outcome_of(status, grpc_status);
-        if let Some(watch) = self
-            .watch
-            .as_mut()
-            .filter(|_| outcome != Outcome::Succeeded)
-        {
-            watch.end(outcome);
+        let outcome = self.outcome_of_head(status, grpc_status);
+        match &mut self.watch {
+            Some(watch) if outcome == Outcome::Succeeded => watch.responded(),
+            Some(watch) => watch.end(outcome),
+            None => {}
         }
     }
 
@@ -55,34 +86,7 @@ impl Exchange {
         let Some(mut watch) = self.watch.take() else {
             return;
         };
-        let was_ended_here = || {
-            self.tunnel
-                .as_ref()
-                .is_some_and(|tunnel| tunnel.was_ended_here())
-        };
-        watch.end(match end {
-            End::Whole(status) => outcome_of(*status, self.grpc_status()),
-            End::Cancelled if self.is_answered() => Outcome::Left,
-            End::WorkerReset(
-                Reason::CANCEL | Reason::REFUSED_STREAM | Reason::ENHANCE_YOUR_CALM,
-            ) => Outcome::Unknown,
-            End::WorkerReset(_) => Outcome::Failed(CallFailure::Reset),
-            End::Failed { again: false } | End::Broken if !was_ended_here() => {
-                Outcome::Failed(CallFailure::Lost)
-            }
-            End::Failed { .. } | End::Broken | End::Cancelled | End::Unsendable(_) => {
-                Outcome::Unknown
-            }
-        });
+        watch.end(Outcome::of_attempt(end, self.facts()));
         self.has_stalled = watch.has_stalled();
-    }
-}
-
-/// A broken engine still validates requests, so a rejection is no success.
-fn outcome_of(status: StatusCode, grpc_status: Option<u8>) -> Outcome {
-    match (CallFailure::of(status.as_u16(), grpc_status), grpc_status) {
-        (Some(failure), _) => Outcome::Failed(failure),
-        (None, None | Some(0)) if status.as_u16() < 400 => Outcome::Succeeded,
-        (None, _) => Outcome::Unknown,
     }
 }

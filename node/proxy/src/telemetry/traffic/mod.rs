@@ -12,6 +12,7 @@ pub use render::function_labels;
 
 use super::usage::DailyUsage;
 use crate::health::Model;
+use crate::outcome::Outcome;
 use history::History;
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::clock;
@@ -37,49 +38,12 @@ const MODELS_MAX: usize = 1_000;
 /// The maximum number of functions, and of models, in one message to another node.
 pub const REPORTED_MAX: usize = 100;
 
-/// The result of a call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Status {
-    Ok,
-    /// A 4xx status or its gRPC equivalent, from the node or the worker.
-    ClientError,
-    /// Rejected by a limit or a full queue.
-    Limited,
-    Cancelled,
-    /// The client left after it had waited for a worker.
-    Abandoned,
-    /// The node responded with a 5xx status: no worker in time, a lost worker, no quorum.
-    Unavailable,
-    /// The worker responded with a 5xx status or its gRPC equivalent, or its response broke off.
-    WorkerError,
-}
-
-impl Status {
-    /// In the order of the variants.
-    const LABELS: [&str; 7] = [
-        "ok",
-        "client_error",
-        "limited",
-        "cancelled",
-        "abandoned",
-        "unavailable",
-        "worker_error",
-    ];
-
-    pub(crate) fn is_failure(self) -> bool {
-        matches!(
-            self,
-            Status::Abandoned | Status::Unavailable | Status::WorkerError
-        )
-    }
-}
-
 /// A call that has ended.
 pub(crate) struct Finished {
     /// Set once the caller is authorized for it, so that clients can't make up label values.
     pub(crate) function: Option<FunctionId>,
     pub(crate) model: Model,
-    pub(crate) status: Status,
+    pub(crate) outcome: Outcome,
     /// Set if it has failed.
     pub(crate) cause: Option<String>,
     pub(crate) duration: Duration,
@@ -105,7 +69,7 @@ struct State {
     /// They have no histograms.
     models: BTreeMap<(FunctionId, Arc<str>), Box<Counts>>,
     /// Calls beyond [`FUNCTIONS_MAX`], and failures before the function was known.
-    other_calls: [u64; Status::LABELS.len()],
+    other_calls: [u64; Outcome::LABELS.len()],
     /// Calls of functions without histograms of their own.
     other_histograms: Arc<Histograms>,
     total: History,
@@ -117,7 +81,7 @@ struct State {
 
 #[derive(Debug, Default)]
 struct Counts {
-    calls: [u64; Status::LABELS.len()],
+    calls: [u64; Outcome::LABELS.len()],
     /// As in [`Finished`]. A function has those of the calls without a model of their own.
     tokens: [u64; 4],
     histograms: Option<Arc<Histograms>>,
@@ -134,9 +98,9 @@ impl Counts {
     }
 
     fn record(&mut self, minute: u64, call: &Finished) {
-        self.calls[call.status as usize] += 1;
+        self.calls[call.outcome.index()] += 1;
         self.history
-            .record(minute, call.status.is_failure(), call.first_byte);
+            .record(minute, call.outcome.is_failure(), call.first_byte);
         call.cause
             .as_ref()
             .inspect(|cause| self.cause.clone_from(cause));
@@ -181,7 +145,7 @@ impl State {
 
 impl Traffic {
     pub(crate) fn record(&self, call: &Finished) {
-        let has_failed = call.status.is_failure();
+        let has_failed = call.outcome.is_failure();
         if call.function.is_none() && !has_failed {
             return;
         }
@@ -207,7 +171,7 @@ impl Traffic {
                 counts.histograms.as_ref()
             }
             None => {
-                state.other_calls[call.status as usize] += 1;
+                state.other_calls[call.outcome.index()] += 1;
                 None
             }
         };
@@ -324,13 +288,13 @@ mod tests {
     use super::*;
     use pontoon_raft::catalog::Catalog;
 
-    fn call(function: u128, status: Status) -> Finished {
+    fn call(function: u128, outcome: Outcome) -> Finished {
         let time = Duration::from_millis(2);
         Finished {
             function: Some(FunctionId(uuid::Uuid::from_u128(function))),
             model: Some("qwen".into()),
-            status,
-            cause: status.is_failure().then(|| "no worker".to_owned()),
+            outcome,
+            cause: outcome.is_failure().then(|| "no worker".to_owned()),
             duration: time,
             first_byte: Some(time),
             queued: None,
@@ -342,14 +306,14 @@ mod tests {
     fn label_values_are_bounded_and_no_call_is_lost() {
         let traffic = Traffic::default();
         for function in 0..FUNCTIONS_MAX + 7 {
-            traffic.record(&call(function as u128, Status::Ok));
+            traffic.record(&call(function as u128, Outcome::Succeeded));
         }
         let mut page = String::new();
         traffic.render(&Catalog::new(), &mut page);
         for (metric, series) in [
             (
                 "pontoon_function_calls_total{",
-                (FUNCTIONS_MAX + 1) * Status::LABELS.len(),
+                (FUNCTIONS_MAX + 1) * Outcome::LABELS.len(),
             ),
             (
                 "pontoon_function_call_duration_seconds_count{",
@@ -372,10 +336,10 @@ mod tests {
     fn c_sch_6_failures_of_functions_and_models_are_summed_over_nodes() {
         let [here, there] = [(); 2].map(|()| Traffic::default());
         for (traffic, function, status) in [
-            (&here, 1, Status::Unavailable),
-            (&there, 1, Status::Abandoned),
-            (&there, 1, Status::Ok),
-            (&there, 2, Status::ClientError),
+            (&here, 1, Outcome::Unavailable),
+            (&there, 1, Outcome::Abandoned),
+            (&there, 1, Outcome::Succeeded),
+            (&there, 2, Outcome::ClientError),
         ] {
             traffic.record(&call(function, status));
         }

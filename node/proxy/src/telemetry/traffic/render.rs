@@ -1,6 +1,7 @@
 //! Writes the call counters of functions and models, and latency histograms for `/metrics`.
 
-use super::{Histograms, Status, Traffic};
+use super::{Histograms, Traffic};
+use crate::outcome::Outcome;
 use pontoon_net::metrics::{Histogram, header, sample};
 use pontoon_proto::id::FunctionId;
 use pontoon_raft::catalog::Catalog;
@@ -46,7 +47,7 @@ impl Traffic {
         for ((id, model), calls) in rows {
             let id_text = id.to_string();
             let [function, tenant, id] = function_labels(catalog, id, &id_text);
-            for (status, count) in Status::LABELS.iter().zip(calls) {
+            for (status, count) in Outcome::LABELS.iter().zip(calls) {
                 sample(
                     out,
                     name,
@@ -146,7 +147,7 @@ impl Traffic {
         );
         for (row, (_, calls, _)) in rows.iter().enumerate() {
             let [function, tenant, id] = labels(row);
-            for (status, count) in Status::LABELS.iter().zip(calls) {
+            for (status, count) in Outcome::LABELS.iter().zip(calls) {
                 sample(
                     out,
                     name,
