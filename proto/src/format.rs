@@ -71,3 +71,5 @@ pub const SPARED_NAMES_FORMAT: u16 = 10;
 pub const SERVERS_FORMAT: u16 = 10;
 /// The rule `inference` of a key.
 pub const INFERENCE_FORMAT: u16 = 10;
+/// The `Retry-After` of each CA.
+pub const ACME_LIMITS_FORMAT: u16 = 10;

@@ -127,7 +127,7 @@ async fn keep_current(catalog: Group<Catalog>, settings: Arc<Settings>) {
         };
         let due = settings
             .wanted(acme)
-            .find(|(name, host)| facts.is_due(*host, &acme.renewing(name)));
+            .find(|(name, host)| facts.is_due(*host, &acme.renewing_at(name, &settings.directory)));
         let Some((name, host)) = due.filter(|_| state.format() >= ACME_FORMAT) else {
             *settings.unreachable.lock() = None;
             if let Ok(Err(_stopped)) = timeout(CHECK_INTERVAL, changed.changed()).await {

@@ -7,7 +7,7 @@ use super::reply::Reply;
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
 use imbl::OrdMap;
-use pontoon_proto::format::{ACME_FORMAT, ACME_RENEWAL_FORMAT};
+use pontoon_proto::format::{ACME_FORMAT, ACME_LIMITS_FORMAT, ACME_RENEWAL_FORMAT};
 use pontoon_proto::id::FunctionId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -68,7 +68,7 @@ pub struct Renewing {
     pub orders: Vec<u64>,
     /// The last order has failed, so none is in flight.
     pub has_failed: bool,
-    /// The CA has asked for no order before this time.
+    /// The CA has asked for no order before this time. Format 9 does not store which CA that was.
     pub retry_after: u64,
     /// An operator or the CA has asked for a new certificate.
     pub is_requested: bool,
@@ -90,6 +90,9 @@ pub struct Acme {
     /// By host; see [`Acme::renewing`]. Snapshots store it in a part of its own.
     #[serde(skip)]
     pub(super) renewing: OrdMap<String, Renewing>,
+    /// The time before which a CA wants no order, by host and the URL of its directory. Snapshots store it in a part of its own.
+    #[serde(skip)]
+    pub(super) retry_after: OrdMap<(String, String), u64>,
 }
 
 /// A change of the records of one host.
@@ -128,6 +131,8 @@ pub enum Step {
     },
     /// A certificate from a backup, for a host that has none.
     Restore(Option<FunctionId>, Issued),
+    /// As `RetryAfter`, for the CA with this directory. It needs format 10.
+    RetryAfterOf(String, u64),
 }
 
 fn remember(times: &mut Vec<u64>, unix: u64, max: usize) {
@@ -149,6 +154,16 @@ impl Acme {
         })
     }
 
+    /// The same, with the `Retry-After` of the CA that has this directory.
+    pub fn renewing_at(&self, name: &str, directory: &str) -> Renewing {
+        let mut renewing = self.renewing(name);
+        let asked = self
+            .retry_after
+            .get(&(name.to_owned(), directory.to_owned()));
+        renewing.retry_after = renewing.retry_after.max(asked.copied().unwrap_or(0));
+        renewing
+    }
+
     pub(super) fn remove_function(&mut self, function: FunctionId) {
         let hosts = self.hosts.iter();
         let names = hosts.filter(|(_, host)| host.function == Some(function));
@@ -168,6 +183,9 @@ impl Catalog {
             Step::RetryAfter(_) | Step::Renew | Step::Drop { .. } | Step::Restore(..)
         ) {
             self.in_format(ACME_RENEWAL_FORMAT, "this change of a certificate needs")?;
+        }
+        if matches!(step, Step::RetryAfterOf(..)) {
+            self.in_format(ACME_LIMITS_FORMAT, "the limit of one CA needs")?;
         }
         let has_renewing = self.format() >= ACME_RENEWAL_FORMAT;
         let known = self.records.acme.hosts.get(&name);
@@ -227,6 +245,14 @@ impl Catalog {
                 renewing.has_failed = true;
             }
             Step::RetryAfter(unix) => renewing.retry_after = unix,
+            Step::RetryAfterOf(directory, unix) => {
+                let pending = acme
+                    .retry_after
+                    .clone()
+                    .into_iter()
+                    .filter(|(_, until)| *until > host.attempted_unix);
+                acme.retry_after = pending.chain([((name.clone(), directory), unix)]).collect();
+            }
             Step::Renew => (renewing.is_requested, renewing.skips_backoff) = (true, true),
             Step::Drop { .. } => {
                 acme.hosts.remove(&name);

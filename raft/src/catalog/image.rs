@@ -6,8 +6,8 @@
 use super::models::Remembered;
 use super::{Catalog, Indexes, Records};
 use pontoon_proto::format::{
-    ACCESS_FORMAT, ISOLATION_FORMAT, LIMITS_FORMAT, REMEMBERED_MODELS_FORMAT, ROUTES_FORMAT,
-    SETTINGS_FORMAT, SHARES_FORMAT,
+    ACCESS_FORMAT, ACME_LIMITS_FORMAT, ISOLATION_FORMAT, LIMITS_FORMAT, REMEMBERED_MODELS_FORMAT,
+    ROUTES_FORMAT, SETTINGS_FORMAT, SHARES_FORMAT,
 };
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::ser::SerializeTuple as _;
@@ -54,6 +54,11 @@ fn has_remembered(records: &Records) -> bool {
     records.settings.format >= REMEMBERED_MODELS_FORMAT
 }
 
+/// Whether the limits of each CA follow the state of renewals.
+fn has_acme_limits(records: &Records) -> bool {
+    records.settings.format >= ACME_LIMITS_FORMAT
+}
+
 impl From<Catalog> for Image {
     fn from(catalog: Catalog) -> Image {
         Image(catalog.records)
@@ -87,7 +92,8 @@ impl Serialize for Image {
             + 5 * usize::from(settings)
             + 4 * usize::from(access)
             + 4 * usize::from(has_epochs(records))
-            + 2 * usize::from(has_remembered(records));
+            + 2 * usize::from(has_remembered(records))
+            + usize::from(has_acme_limits(records));
         let mut parts = to.serialize_tuple(count)?;
         parts.serialize_element(records)?;
         parts.serialize_element(&records.limits)?;
@@ -122,13 +128,16 @@ impl Serialize for Image {
             parts.serialize_element(&Vec::from_iter(all))?;
             parts.serialize_element(&records.acme.renewing)?;
         }
+        if has_acme_limits(records) {
+            parts.serialize_element(&records.acme.retry_after)?;
+        }
         parts.end()
     }
 }
 
 impl<'de> Deserialize<'de> for Image {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Image, D::Error> {
-        from.deserialize_tuple(20, Parts)
+        from.deserialize_tuple(21, Parts)
     }
 }
 
@@ -186,6 +195,10 @@ impl<'de> Visitor<'de> for Parts {
                 })
                 .collect();
             Arc::make_mut(&mut records.acme).renewing =
+                parts.next_element()?.ok_or_else(missing)?;
+        }
+        if has_acme_limits(&records) {
+            Arc::make_mut(&mut records.acme).retry_after =
                 parts.next_element()?.ok_or_else(missing)?;
         }
         Ok(Image(records))

@@ -1,6 +1,7 @@
 //! Tests of the catalog's state machine: scenarios for each rule, and comparisons between replicas.
 
 mod access;
+mod acme;
 mod entities;
 mod hash;
 mod limits;

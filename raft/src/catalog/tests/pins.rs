@@ -764,6 +764,7 @@ fn variant_order_is_stable() {
             Step::Renew,
             Step::Drop { after: 1 },
             Step::Restore(None, issued()),
+            Step::RetryAfterOf(text(), 1),
         ]);
     }
     assert_variant_order(&[
