@@ -594,6 +594,13 @@ pub enum Effect {
         /// Known for sessions that were opened in format 7 or later.
         account: Option<Arc<Account>>,
     },
+    /// A session has become preemptible, or is in use again.
+    Preemptible {
+        /// The session.
+        id: RequestId,
+        /// Its new state.
+        is_preemptible: bool,
+    },
     /// A worker was lost.
     WorkerLost {
         /// The worker.

@@ -245,7 +245,7 @@ impl Step<'_> {
         let remainder = until.since(outage.from.max(*since));
         *since = outage.until;
         *until = outage.until.after(remainder.max(PAUSED_WINDOW_MIN));
-        self.state.put_session(session);
+        self.put_session(session);
         true
     }
 }

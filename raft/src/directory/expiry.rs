@@ -138,7 +138,7 @@ impl Step<'_> {
                 Stake::Waiting(id) => self.finish(id, EndReason::NodeLost),
                 Stake::Inside(id) => {
                     if let Some(session) = self.settled_session(id) {
-                        self.state.put_session(session);
+                        self.put_session(session);
                     }
                 }
             }

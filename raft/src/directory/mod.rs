@@ -134,6 +134,21 @@ impl Step<'_> {
         self.state.clock
     }
 
+    fn put_session(&mut self, session: Session) {
+        let session = Arc::new(session);
+        let before = self.state.sessions.insert(session.id, session.clone());
+        self.state
+            .indexes
+            .session_changed(before.as_deref(), Some(&session));
+        let is_preemptible = session.is_takeable();
+        if is_preemptible != before.is_some_and(|before| before.is_takeable()) {
+            self.effects.push(Effect::Preemptible {
+                id: session.id,
+                is_preemptible,
+            });
+        }
+    }
+
     /// Uses up one touch. Returns false if the remaining work must wait for the next tick.
     fn spend(&mut self) -> bool {
         let left = self.touches.checked_sub(1);
@@ -334,13 +349,6 @@ impl Directory {
             tombs: OrdMap::new(),
             lost: OrdMap::new(),
         })
-    }
-
-    fn put_session(&mut self, session: Session) {
-        let session = Arc::new(session);
-        let before = self.sessions.insert(session.id, session.clone());
-        self.indexes
-            .session_changed(before.as_deref(), Some(&session));
     }
 
     fn drop_session(&mut self, id: RequestId) -> Option<Arc<Session>> {

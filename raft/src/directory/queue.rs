@@ -111,7 +111,7 @@ impl Step<'_> {
                 state: State::Next(waiting, turn),
                 ..Session::clone(first)
             };
-            self.state.put_session(next);
+            self.put_session(next);
         }
     }
 
@@ -297,8 +297,7 @@ impl Step<'_> {
             self.await_client(session.id, now.after(session.window()));
         }
         let protect = self.state.protection(worker);
-        self.state
-            .put_session(session.bound(binding, at, seq, now, protect));
+        self.put_session(session.bound(binding, at, seq, now, protect));
         binding
     }
 
@@ -311,7 +310,7 @@ impl Step<'_> {
             arrival: self.state.arrivals,
             deadline: self.now().after(wait),
         };
-        self.state.put_session(Session {
+        self.put_session(Session {
             state: State::Queued(waiting),
             ..session
         });

@@ -199,7 +199,7 @@ impl Session {
     }
 
     /// Whether it is preemptible, so that its slot counts as free.
-    pub(super) fn is_takeable(&self) -> bool {
+    pub fn is_takeable(&self) -> bool {
         matches!(&self.state, State::Left(_, left) if left.takeable)
     }
 
@@ -504,7 +504,7 @@ impl Step<'_> {
                 session.window_ms = before.max(window_ms);
                 session.window_asked = true;
             }
-            self.state.put_session(session);
+            self.put_session(session);
         }
         Reply::Bound(binding)
     }
@@ -528,7 +528,7 @@ impl Step<'_> {
                 };
                 session.state = State::Held(binding, session.held(self.now(), cause));
             }
-            self.state.put_session(session);
+            self.put_session(session);
         }
         Reply::Done
     }
@@ -578,7 +578,7 @@ impl Step<'_> {
         }
         let version = session.version;
         let takeable = session.is_takeable();
-        self.state.put_session(session);
+        self.put_session(session);
         if takeable {
             self.serve(version);
         }
@@ -613,7 +613,7 @@ impl Step<'_> {
             state: State::Left(binding, self.classified(id, left)),
             ..Session::clone(session)
         };
-        self.state.put_session(session);
+        self.put_session(session);
         true
     }
 

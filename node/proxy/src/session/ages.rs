@@ -3,8 +3,8 @@
 
 use pontoon_net::clock;
 use pontoon_proto::id::RequestId;
-use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::Effect;
+use pontoon_raft::directory::{Directory, Session};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -12,8 +12,10 @@ use tokio::time::Instant;
 struct Age {
     /// When this node first saw the session.
     since: Instant,
-    /// The start of the slot time that has not been counted yet.
-    counted: Instant,
+    /// The slot time that has not been counted yet: this much, and all since `in_use`.
+    earlier: Duration,
+    /// `None` while the session is preemptible, because its slot is free for others.
+    in_use: Option<Instant>,
 }
 
 impl Age {
@@ -21,8 +23,23 @@ impl Age {
         let now = clock::now();
         Self {
             since: now,
-            counted: now,
+            earlier: Duration::ZERO,
+            in_use: Some(now),
         }
+    }
+
+    fn set_preemptible(&mut self, is_preemptible: bool) {
+        self.earlier = self.take();
+        self.in_use = (!is_preemptible).then(clock::now);
+    }
+
+    fn take(&mut self) -> Duration {
+        let now = clock::now();
+        let running = self
+            .in_use
+            .as_mut()
+            .map(|since| now - std::mem::replace(since, now));
+        std::mem::take(&mut self.earlier) + running.unwrap_or_default()
     }
 }
 
@@ -32,32 +49,36 @@ pub(super) struct Ages(BTreeMap<RequestId, Age>);
 impl Ages {
     /// Catches up after effects were missed.
     pub(super) fn resync(&mut self, state: &Directory) {
-        let mut age = |id| (id, self.0.remove(&id).unwrap_or_else(Age::new));
-        self.0 = state.sessions().map(|session| age(session.id)).collect();
+        let age = |session: &Session| {
+            let mut age = self.0.remove(&session.id).unwrap_or_else(Age::new);
+            age.set_preemptible(session.is_takeable());
+            (session.id, age)
+        };
+        self.0 = state.sessions().map(age).collect();
     }
 
     /// The time of each session since the last call. Counting it regularly limits what a node's restart loses.
     pub(super) fn take(&mut self) -> impl Iterator<Item = (RequestId, Duration)> {
-        let now = clock::now();
         self.0
             .iter_mut()
-            .map(move |(id, age)| (*id, now - std::mem::replace(&mut age.counted, now)))
+            .map(|(id, age)| (*id, age.take()))
+            .filter(|(_, time)| !time.is_zero())
     }
 
     /// Corrects the duration of a session that has ended, and returns the rest of its slot time.
     pub(super) fn apply(&mut self, effect: &mut Effect) -> Duration {
         match effect {
             Effect::Opened { id, .. } => _ = self.0.insert(*id, Age::new()),
-            Effect::Bound { id, .. } => {
-                _ = self
-                    .0
+            Effect::Bound { id, .. } => _ = self.0.get_mut(id).map(Age::take),
+            Effect::Preemptible { id, is_preemptible } => {
+                self.0
                     .entry(*id)
-                    .and_modify(|age| age.counted = clock::now())
+                    .and_modify(|age| age.set_preemptible(*is_preemptible));
             }
             Effect::Ended { id, lasted_ms, .. } => {
-                let age = self.0.remove(id).unwrap_or_else(Age::new);
+                let mut age = self.0.remove(id).unwrap_or_else(Age::new);
                 *lasted_ms = (age.since.elapsed().as_millis() as u64).max(*lasted_ms);
-                return age.counted.elapsed();
+                return age.take();
             }
             _ => {}
         }

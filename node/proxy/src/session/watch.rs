@@ -291,7 +291,10 @@ impl Sessions {
                 self.0.waiters.wake(id);
                 self.close_ended(id, Some(reason));
             }
-            Effect::WorkerLost { .. } | Effect::WorkerEvicted { .. } | Effect::BootOver { .. } => {}
+            Effect::WorkerLost { .. }
+            | Effect::WorkerEvicted { .. }
+            | Effect::BootOver { .. }
+            | Effect::Preemptible { .. } => {}
         }
     }
 

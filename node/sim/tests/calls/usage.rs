@@ -205,6 +205,34 @@ fn o_use_2_slot_time_is_that_of_a_stateless_call_or_of_a_whole_session() {
 }
 
 #[test]
+fn o_use_2_slot_time_excludes_the_time_in_which_a_session_is_preemptible() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (function, _sidecar) = fixture.serve("app", &["--window=1h"]).await;
+        let mut id = String::new();
+        for _ in 0..2 {
+            let session = Vec::from_iter(
+                [("nvcf-reqid", &*id)]
+                    .into_iter()
+                    .filter(|_| !id.is_empty()),
+            );
+            let connection = fixture.http(0).await;
+            id = connection
+                .post("/", &function.headers(&session), "")
+                .await
+                .id();
+            sim.advance(secs(7)).await;
+            drop(connection);
+            sim.advance(secs(600)).await;
+        }
+        fixture.end_session(&id).await;
+        let usage = fixture.admin(&["usage"]).await;
+        let seconds = usage["rows"][0]["slot_seconds"].as_f64().expect("seconds");
+        assert!((14.0..20.0).contains(&seconds), "{usage}");
+    });
+}
+
+#[test]
 fn o_use_2_slot_time_of_a_session_survives_a_restart() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
