@@ -86,7 +86,7 @@ impl Machine {
 pub struct Exit {
     /// The exit code; [`Exit::KILLED`] after SIGKILL.
     pub code: u8,
-    /// The error message, if the code is not 0.
+    /// Its last message, if it has exited by itself.
     pub text: String,
 }
 

@@ -14,6 +14,9 @@ pub enum Error {
     /// The node can't start or continue. The message says what to do.
     #[error("{0}")]
     Start(String),
+    /// An operator has removed the node. That is no failure, so that a supervisor does not restart it.
+    #[error("{0}")]
+    Removed(String),
     /// The data directory is no longer writable.
     #[error(
         "cannot write to the data directory ({0}): exiting so that a supervisor can restart this node"
@@ -25,6 +28,7 @@ impl Error {
     /// The process's exit code.
     pub fn exit_code(&self) -> u8 {
         match self {
+            Error::Removed(_) => 0,
             Error::Config(_) => EXIT_CONFIG,
             Error::Start(_) | Error::Storage(_) => 1,
         }

@@ -102,12 +102,13 @@ async fn run(
         if expelled.removed {
             exit::drain_before_exit(&parts).await;
             parts.drain.stages().enter(Stage::Stopped);
+            return Error::Removed(expelled.why);
         }
-        expelled.why
+        Error::Start(expelled.why)
     };
     let ended = tokio::select! {
         () = exit::drain_on_signal(&parts) => Ok(()),
-        why = expelled => Err(Error::Start(why)),
+        error = expelled => Err(error),
         why = exit::outdated(&peers, &cluster) => Err(Error::Start(why)),
         why = exit::second_cluster(&peers, &cluster) => Err(Error::Start(why)),
         why = lost_disk::wait_for_restart(&parts) => Err(Error::Storage(why)),

@@ -82,8 +82,9 @@ async fn step(
             Ok(false) => Membership::Unregistered,
             Err(why) => {
                 return Err(Expelled {
+                    // This replica may never get the entry.
+                    removed: why.contains("was removed from the cluster"),
                     why,
-                    removed: false,
                 });
             }
         },

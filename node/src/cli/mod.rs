@@ -239,9 +239,13 @@ fn run(command: Command) -> Result<(), CommandError> {
                          list` to list nodes";
                     CommandError::new(Code::Usage, hint)
                 })?;
-                boot::run(options)
-                    .await
-                    .map_err(|error| CommandError::new(Code::of(error.exit_code()), error.to_string()))
+                match boot::run(options).await {
+                    Err(error) if error.exit_code() == 0 => {
+                        pontoon_net::log::print(format_args!("pontoon: {error}"));
+                        Ok(())
+                    }
+                    ended => ended.map_err(|error| CommandError::new(Code::of(error.exit_code()), error.to_string())),
+                }
             }
             Command::Init(options) => print(&init::run(options).await?),
             Command::Noun(noun) => print(&verbs::run(noun).await?),
