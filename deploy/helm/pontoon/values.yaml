@@ -11,6 +11,8 @@ imagePullSecrets: []
 
 cluster:
   name: prod
+  # The DNS name under which clients reach the cluster, for the URLs that `status` and `publish` print. Optional.
+  host: ""
   # The first members of the whole cluster: the same list in each release, and never changed. Empty means the first nodes
   # of this release. An item: {name: eu-0, region: eu, peer: "eu-0.eu.default.svc.cluster.local:10085"}
   members: []

@@ -35,7 +35,7 @@ locals {
 
 module "topology" {
   source       = "../../modules/topology"
-  cluster      = { name = local.cluster, survive = var.survive }
+  cluster      = { name = local.cluster, survive = var.survive, host = var.host }
   regions      = var.regions
   running      = var.running
   platform     = "aws"

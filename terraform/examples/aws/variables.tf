@@ -13,6 +13,12 @@ variable "survive" {
   type        = string
 }
 
+variable "host" {
+  description = "The DNS name under which clients reach the cluster, for the URLs that `status` and `publish` print."
+  type        = string
+  default     = null
+}
+
 variable "running" {
   description = "How many nodes run in each region now, so that a change that removes too many is rejected."
   type        = map(number)

@@ -1,6 +1,6 @@
 variable "cluster" {
   description = "As in modules/topology."
-  type        = object({ name = string, survive = optional(string, "region") })
+  type        = object({ name = string, survive = optional(string, "region"), host = optional(string) })
   nullable    = false
 }
 

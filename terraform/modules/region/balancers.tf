@@ -62,16 +62,16 @@ resource "aws_lb_target_group" "this" {
   # name the load balancer's group let these connections in as well.
   preserve_client_ip = tostring(!each.value.proxy)
   proxy_protocol_v2  = each.value.proxy
-  # A node that drains lets calls go on for 30 s. Connections beyond that end with the node.
-  deregistration_delay   = 60
+  # A node that drains takes clients for 20 s, and lets calls go on for 300 s more (modules/render). The rest is margin.
+  deregistration_delay   = 360
   connection_termination = false
   tags                   = local.tags
 
-  # By default connections are reset once probes fail, which is 15 s into a drain of 50 s. A node that is not ready ends
-  # its own connections when it has to, so the load balancer leaves them alone for 5 minutes: ten drains, and time for a
+  # By default connections are reset once probes fail, which is 15 s into a drain of 320 s. A node that is not ready ends
+  # its own connections when it has to, so the load balancer leaves them alone for 10 minutes: a whole drain, and time for a
   # quorum that is away. Those of a machine that is gone are then reset. TCP only.
   dynamic "target_health_state" {
-    for_each = contains(each.value.protocols, "udp") ? [] : [300]
+    for_each = contains(each.value.protocols, "udp") ? [] : [600]
     content {
       enable_unhealthy_connection_termination = false
       unhealthy_draining_interval             = target_health_state.value

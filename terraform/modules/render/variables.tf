@@ -1,6 +1,6 @@
 variable "cluster" {
-  description = "The cluster's name and the failure that its groups tolerate, from modules/topology."
-  type        = object({ name = string, survive = string })
+  description = "The cluster's name, the failure that its groups tolerate, and its DNS name, from modules/topology."
+  type        = object({ name = string, survive = string, host = optional(string) })
   nullable    = false
 }
 

@@ -3,6 +3,8 @@ variable "cluster" {
   type = object({
     name    = string
     survive = optional(string, "region")
+    # The DNS name under which clients reach it, for the URLs that `status` and `publish` print.
+    host = optional(string)
   })
   nullable = false
 

@@ -50,6 +50,9 @@ data_dir = "/var/lib/pontoon"
 
 [cluster]
 name = {{ .cluster.name | quote }}
+{{- with .cluster.host }}
+host = {{ . | quote }}
+{{- end }}
 join_token_file = "/etc/pontoon/join-token/join-token"
 {{- with .cluster.adminTokenSha256 }}
 admin_token_sha256 = {{ . | quote }}

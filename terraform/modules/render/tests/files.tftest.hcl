@@ -119,6 +119,17 @@ run "quotes_and_backslashes_stay_text" {
   }
 }
 
+run "own_name" {
+  command = plan
+  variables {
+    cluster = { name = "prod", survive = "region", host = "gw.example.com" }
+  }
+  assert {
+    condition     = strcontains(output.files["us-east-1-1"], "name = \"prod\"\nhost = \"gw.example.com\"\n")
+    error_message = output.files["us-east-1-1"]
+  }
+}
+
 run "missing_certificates_beyond_loopback" {
   command = plan
   variables {
