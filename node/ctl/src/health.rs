@@ -2,7 +2,7 @@
 
 use super::client;
 use super::exit::{Code, CommandError};
-use super::findings::{Problem, Seen, is_drained};
+use super::findings::{Finding, Seen, Severity, Verdict};
 use super::nouns::{ApiArgs, Output};
 use super::pages;
 use super::reply::{CommandResult, into_reply, not_found, note};
@@ -19,7 +19,7 @@ const ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// `strict`, warnings fail too.
 pub(super) async fn run(without: Option<String>, strict: bool, api: &ApiArgs) -> CommandResult {
     let mut client = client::connect(api).await?;
-    let (seen, cluster) = read(api, &mut client).await?;
+    let seen = read(api, &mut client).await?;
     let nodes = &seen.nodes;
     if let Some(name) = &without
         && !nodes.iter().any(|node| node.name == *name)
@@ -27,34 +27,25 @@ pub(super) async fn run(without: Option<String>, strict: bool, api: &ApiArgs) ->
         let names = nodes.iter().map(|node| node.name.as_str());
         return Err(not_found("node", name, names));
     }
-    // A drain or a paused autopilot is deliberate, so it is not a problem. It gets a note because it is easily forgotten.
-    for node in nodes.iter().filter(|node| is_drained(node)) {
-        let name = &node.name;
-        note(&format!(
-            "node {name} is {}: `pontoon node undrain {name}` returns it to service",
-            node.stage
-        ));
+    let findings = seen.findings(without.as_deref());
+    let verdict = Verdict::of(&seen, &findings);
+    let [problems, warnings, notes] = by_severity(&findings);
+    for line in lines("", &notes).lines() {
+        note(line);
     }
-    if !cluster.autopilot {
-        note(
-            "the autopilot is paused: `pontoon cluster autopilot resume` lets it replace lost voters",
-        );
-    }
-    let mut problems = seen.problems(without.as_deref());
-    let [reported, mut warnings] = Problem::of_cluster(&cluster);
-    // An expired certificate is no reason to keep a node running, and a restart may renew it.
-    if without.is_some() {
-        &mut warnings
-    } else {
-        &mut problems
-    }
-    .extend(reported);
     let answer = match api.output {
         Output::Json => json(&serde_json::json!({
             "healthy": problems.is_empty(),
             "problems": problems,
             "warnings": warnings,
+            "notes": notes,
+            "verdict": verdict,
         })),
+        _ if problems.is_empty() && verdict.is_bad() => format!(
+            "{}\n{}",
+            printable(&verdict.text),
+            lines("warning: ", &warnings)
+        ),
         _ if problems.is_empty() => {
             let nodes = seen.nodes.iter().filter(|node| node.standing != "removed");
             let nodes = nodes.count();
@@ -79,10 +70,7 @@ pub(super) async fn run(without: Option<String>, strict: bool, api: &ApiArgs) ->
 }
 
 /// Reads the records in which problems show.
-pub(super) async fn read(
-    api: &ApiArgs,
-    client: &mut client::Client,
-) -> Result<(Seen, pb::Cluster), CommandError> {
+pub(super) async fn read(api: &ApiArgs, client: &mut client::Client) -> Result<Seen, CommandError> {
     let mut checks = 0;
     let groups = loop {
         let request = pb::ListGroupsRequest::default();
@@ -99,18 +87,26 @@ pub(super) async fn read(
     let request = pb::ListWorkersRequest::default();
     let workers = into_reply(api, pages::workers(client, request).await)?;
     let cluster = into_reply(api, client.get_cluster(pb::GetClusterRequest {}).await)?;
-    Ok((
-        Seen {
-            nodes,
-            groups,
-            workers,
-        },
+    Ok(Seen {
         cluster,
-    ))
+        nodes,
+        groups,
+        workers,
+    })
+}
+
+/// The problems, the warnings and the notes.
+pub(super) fn by_severity(findings: &[Finding]) -> [Vec<&Finding>; 3] {
+    [Severity::Problem, Severity::Warning, Severity::Note].map(|severity| {
+        findings
+            .iter()
+            .filter(|one| one.severity == severity)
+            .collect()
+    })
 }
 
 /// One line for each finding.
-fn lines(prefix: &str, findings: &[Problem]) -> String {
+fn lines(prefix: &str, findings: &[&Finding]) -> String {
     let lines = findings.iter().map(|finding| {
         let what = printable(&finding.what);
         let cure = printable(&finding.cure);

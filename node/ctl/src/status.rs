@@ -1,7 +1,7 @@
 //! `pontoon status`: prints the URL, each model or function with its machines and load, and any problems, on one screen.
 
 use super::client;
-use super::findings::Problem;
+use super::findings::{Finding, Severity, Verdict};
 use super::health;
 use super::nouns::{ApiArgs, Output};
 use super::reply::{CommandResult, into_reply};
@@ -19,63 +19,37 @@ const HEIGHT: usize = 23;
 /// The lines that problems may take. Services get the rest.
 const PROBLEM_LINES_MAX: usize = 10;
 
-const PROBLEM: &str = "Problem: ";
-const WARNING: &str = "Warning: ";
-
-/// A problem or a warning, with its label.
-type Finding = (&'static str, Problem);
-
 pub(super) async fn run(api: &ApiArgs) -> CommandResult {
     let mut client = client::connect(api).await?;
     let status = into_reply(api, client.get_status(pb::GetStatusRequest {}).await)?;
-    let (seen, cluster) = health::read(api, &mut client).await?;
-    let [reported, warnings] = Problem::of_cluster(&cluster);
-    let problems = [seen.problems(None), reported].concat();
+    let seen = health::read(api, &mut client).await?;
+    let findings = seen.findings(None);
+    let verdict = Verdict::of(&seen, &findings);
     if api.output == Output::Json {
+        let [problems, warnings, notes] = health::by_severity(&findings);
         let mut all = json!(status);
         all["problems"] = json!(problems);
         all["warnings"] = json!(warnings);
+        all["notes"] = json!(notes);
+        all["verdict"] = json!(verdict);
         return Ok(json(&all));
     }
-    let mut findings = label(problems, warnings);
-    findings.extend(without_workers(&status).map(|finding| (WARNING, finding)));
     Ok(render(
         &status,
+        &verdict,
         &findings,
         api.output == Output::Wide,
         clock::unix_seconds(),
     ))
 }
 
-/// Labels the findings as `cluster health` does. Those that affect calls come first.
-fn label(problems: Vec<Problem>, warnings: Vec<Problem>) -> Vec<Finding> {
-    let problems = problems.into_iter().map(|one| (PROBLEM, one));
-    let mut findings =
-        Vec::from_iter(problems.chain(warnings.into_iter().map(|one| (WARNING, one))));
-    findings.sort_by_key(|(_, finding)| !finding.affects_calls);
-    findings
-}
-
-/// Reports rows without a ready worker. Health reports them only once calls wait, because a function may scale to zero.
-fn without_workers(status: &pb::StatusReply) -> Option<Problem> {
-    let idle = status
-        .services
-        .iter()
-        .filter(|one| one.state == "no worker");
-    let count = idle.count();
-    (count > 0).then(|| Problem {
-        what: format!(
-            "{count} of the rows above {} no ready worker",
-            if count == 1 { "has" } else { "have" }
-        ),
-        cure: "start a sidecar, or see `pontoon worker list` for drained and unhealthy workers"
-            .to_owned(),
-        why: String::new(),
-        affects_calls: false,
-    })
-}
-
-fn render(status: &pb::StatusReply, findings: &[Finding], is_wide: bool, now: u64) -> String {
+fn render(
+    status: &pb::StatusReply,
+    verdict: &Verdict,
+    findings: &[Finding],
+    is_wide: bool,
+    now: u64,
+) -> String {
     let mut text = format!("URL          {}\n", printable(&status.url));
     if let expiry @ 1.. = status.certificate_expires_unix {
         let date = &clock::utc(expiry)[..10];
@@ -89,6 +63,7 @@ fn render(status: &pb::StatusReply, findings: &[Finding], is_wide: bool, now: u6
         };
     }
     let findings = describe(
+        verdict,
         findings,
         if is_wide {
             usize::MAX
@@ -196,16 +171,27 @@ fn shorten(name: &str, max: usize) -> String {
 }
 
 /// The findings with their fixes, as far as they fit `room` lines.
-fn describe(findings: &[Finding], room: usize) -> String {
-    let mut text = String::new();
-    for (index, (label, finding)) in findings.iter().enumerate() {
+fn describe(verdict: &Verdict, findings: &[Finding], room: usize) -> String {
+    let mut text = match () {
+        () if verdict.is_bad() => format!("{}.\n", wrap(&printable(&verdict.text), 0, WIDTH - 1)),
+        () if findings.iter().all(|one| one.severity == Severity::Note) => {
+            "No problems.\n".to_owned()
+        }
+        () => String::new(),
+    };
+    for (index, finding) in findings.iter().enumerate() {
+        let label = match finding.severity {
+            Severity::Problem => "Problem: ",
+            Severity::Warning => "Warning: ",
+            Severity::Note => "   Note: ",
+        };
         let why = if finding.why.is_empty() {
             String::new()
         } else {
             format!(" ({})", finding.why)
         };
         let parts = [
-            (*label, format!("{}{why}", finding.what)),
+            (label, format!("{}{why}", finding.what)),
             ("    Fix: ", finding.cure.clone()),
         ];
         let lines = parts
@@ -221,37 +207,13 @@ fn describe(findings: &[Finding], room: usize) -> String {
         }
         text.push_str(&lines);
     }
-    if findings.is_empty() {
-        "No problems.\n".to_owned()
-    } else {
-        text
-    }
+    text
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;
-
-    #[test]
-    fn o_sta_1_warnings_and_rows_without_a_worker_are_reported_as_warnings() {
-        let service = |state: &str| pb::Service {
-            state: state.to_owned(),
-            ..Default::default()
-        };
-        let mut status = pb::StatusReply {
-            services: vec![service("serving")],
-            ..Default::default()
-        };
-        assert_eq!(without_workers(&status), None);
-        status.services.push(service("no worker"));
-        let warning = without_workers(&status).expect("a warning");
-        let text = describe(&label(Vec::new(), vec![warning]), PROBLEM_LINES_MAX);
-        assert!(
-            text.starts_with("Warning: 1 of the rows above has no ready worker\n"),
-            "{text}"
-        );
-    }
 
     proptest! {
         #[test]
@@ -272,8 +234,17 @@ mod tests {
                 services: names.iter().map(service).collect(),
                 service_count: names.len() as u64,
             };
-            let problem = Problem { what: "a long text ".repeat(15), cure: "x".repeat(120), why: String::new(), affects_calls: true };
-            let text = render(&status, &vec![(PROBLEM, problem); problems], false, 0);
+            let problem = Finding {
+                kind: String::new(),
+                severity: Severity::Problem,
+                subject: String::new(),
+                what: "a long text ".repeat(15),
+                cure: "x".repeat(120),
+                why: String::new(),
+                affects_calls: true,
+            };
+            let verdict = Verdict { level: "bad", text: "a long name ".repeat(20) };
+            let text = render(&status, &verdict, &vec![problem; problems], false, 0);
             prop_assert!(text.lines().count() <= HEIGHT && text.lines().all(|line| line.chars().count() <= WIDTH), "{}", text);
         }
     }

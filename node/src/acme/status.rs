@@ -1,6 +1,7 @@
 //! Reports the state of a node's public certificates to the admin API, `cluster health` and the metrics (O-ACM-4).
 
 use super::{Settings, schedule};
+use pontoon_ctl::findings::kind;
 use pontoon_net::clock;
 use pontoon_net::tls::explain::date;
 use pontoon_net::tls::frontend::FrontendTls;
@@ -38,7 +39,7 @@ impl Settings {
     /// The state of one host.
     pub fn describe(&self, acme: &Acme, name: &str) -> pb::PublicCertificate {
         let host = acme.hosts.get(name).cloned().unwrap_or_default();
-        let renewing = acme.renewing(name);
+        let renewing = acme.renewing_at(name, &self.directory);
         let now = clock::unix_seconds();
         let limit = schedule::limited_until(&renewing);
         let is_ordering = renewing.skips_backoff || schedule::is_in_flight(&host, &renewing, now);
@@ -78,7 +79,8 @@ impl Settings {
             return vec![Warning {
                 what: format!("ACME certificates need the stored format {ACME_FORMAT}"),
                 cure: "upgrade all nodes, and remove cluster.max_format".to_owned(),
-                is_problem: false,
+                kind: kind::SETTING.into(),
+                ..Warning::default()
             }];
         }
         let acme = catalog.acme();
@@ -92,6 +94,8 @@ impl Settings {
                 what,
                 cure,
                 is_problem: has_expired && !has_fallback(front, name),
+                kind: kind::EXPIRY.into(),
+                subject: name.to_owned(),
             })
         };
         let mut warnings = Vec::from_iter(self.wanted(acme).filter_map(warn));
@@ -109,7 +113,7 @@ impl Settings {
         host: &Host,
         now: u64,
     ) -> Option<(String, String)> {
-        let renewing = acme.renewing(name);
+        let renewing = acme.renewing_at(name, &self.directory);
         let state = match &host.issued {
             Some(issued) if issued.not_after > now => {
                 format!("its certificate expires on {}", date(issued.not_after))

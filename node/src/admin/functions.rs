@@ -3,6 +3,7 @@
 //!
 //! The work grows with workers and traffic, not with the catalog.
 
+use pontoon_ctl::findings::kind;
 use pontoon_proto::id::{FunctionId, VersionId};
 use pontoon_proxy::peer::{Counted, Peers};
 use pontoon_raft::catalog::{Models, base_name};
@@ -42,6 +43,9 @@ pub struct FunctionStatus {
     /// The cause of the last failure; empty if it is unknown.
     #[serde(skip)]
     pub cause: String,
+    /// Calls succeed again, and none has failed for a minute.
+    #[serde(skip)]
+    pub has_recovered: bool,
     /// The function's models whose calls wait or have failed.
     #[serde(skip)]
     pub models: BTreeMap<String, FunctionStatus>,
@@ -55,6 +59,14 @@ impl FunctionStatus {
 
     pub(crate) fn is_failing(&self) -> bool {
         self.failed > 0 && self.failed.saturating_mul(FAILING_FROM) >= self.calls
+    }
+
+    pub(crate) fn kind_of_failures(&self) -> &'static str {
+        if self.has_recovered {
+            kind::EARLIER_FAILURES
+        } else {
+            kind::FAILED_CALLS
+        }
     }
 
     pub(crate) fn has_failing_model(&self) -> bool {
@@ -159,6 +171,7 @@ pub(crate) fn function_statuses(
         status.calls = failures.recent.calls;
         status.failed = failures.recent.failed;
         status.cause = failures.cause;
+        status.has_recovered = failures.has_recovered;
     }
     for directory in &directories {
         for worker in directory.workers() {

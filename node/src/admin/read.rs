@@ -2,6 +2,7 @@
 //! directory. Also parses the ids in requests.
 
 use super::{Context, GROUP_WAIT, drain, view};
+use pontoon_ctl::findings::Seen;
 use pontoon_proto::admin as pb;
 use pontoon_proto::cluster::shown;
 use pontoon_proto::id::{GroupId, RegionId};
@@ -112,12 +113,27 @@ impl Context {
         Ok(pb::ListGroupsReply { groups })
     }
 
-    async fn group<M: Machine>(
-        &self,
-        name: String,
-        group: &Group<M>,
-        with_hash: bool,
-    ) -> Result<pb::Group, Status> {
+    /// The facts for the cluster's findings.
+    pub(crate) fn seen(&self) -> Result<Seen, Status> {
+        let catalog = self.catalog();
+        let mut groups = vec![self.group_view("catalog".into(), self.cluster.catalog())];
+        groups.extend(
+            self.cluster
+                .regions()
+                .iter()
+                .map(|(number, group)| self.group_view(region_name(&catalog, *number), group)),
+        );
+        Ok(Seen {
+            cluster: self.show_cluster(),
+            nodes: self.list_nodes().nodes,
+            groups,
+            workers: self
+                .list_workers(&pb::ListWorkersRequest::default())?
+                .workers,
+        })
+    }
+
+    fn group_view<M: Machine>(&self, name: String, group: &Group<M>) -> pb::Group {
         let catalog = self.catalog();
         let status = group.status();
         let named = |node| view::node_name(&catalog, node);
@@ -150,6 +166,16 @@ impl Context {
                 view.disconnected_at.insert(node.name.clone(), error);
             }
         }
+        view
+    }
+
+    async fn group<M: Machine>(
+        &self,
+        name: String,
+        group: &Group<M>,
+        with_hash: bool,
+    ) -> Result<pb::Group, Status> {
+        let mut view = self.group_view(name, group);
         if with_hash {
             let group = group.clone();
             // Hashing a full directory takes seconds, and must not delay calls.

@@ -182,12 +182,13 @@ pub(super) fn warning(
         && admits_strangers(&catalog.trust_rules(party).restrictions);
     let tenant = &catalog.tenant(tenant).filter(|_| is_open)?.name;
     Some(pb::Warning {
-        affects_calls: false,
-        is_problem: false,
+        kind: pontoon_ctl::findings::kind::SETTING.into(),
+        subject: tenant.clone(),
         what: format!(
             "tenant {tenant} trusts {party} without restrictions, and any customer of that issuer can get such a token"
         ),
         cure: "repeat `pontoon tenant trust` with --subject or --claim".to_owned(),
+        ..Default::default()
     })
 }
 

@@ -2,6 +2,7 @@
 //! settings on which nodes disagree.
 
 use super::{Context, FunctionStatus, function_statuses, trust};
+use pontoon_ctl::findings::kind;
 use pontoon_ctl::node_config::{AGREED_SETTINGS, CLUSTER_HOST};
 use pontoon_proto::admin as pb;
 use pontoon_proto::format::FORMAT;
@@ -27,13 +28,24 @@ impl Context {
         let mut seen = BTreeSet::new();
         let of_nodes = states
             .into_iter()
-            .flat_map(|(_, state)| state.warnings)
-            .filter(move |warning| seen.insert(warning.what.clone()))
-            .map(|warning| pb::Warning {
+            .flat_map(|(node, state)| {
+                state
+                    .warnings
+                    .into_iter()
+                    .map(move |warning| (node, warning))
+            })
+            .filter(move |(_, warning)| seen.insert(warning.what.clone()))
+            .map(|(node, warning)| pb::Warning {
                 what: warning.what,
                 cure: warning.cure,
                 is_problem: warning.is_problem,
-                affects_calls: false,
+                affects_calls: warning.kind == kind::FAILED_CALLS,
+                kind: warning.kind,
+                subject: if warning.subject.is_empty() {
+                    node.to_owned()
+                } else {
+                    warning.subject
+                },
             });
         let of_trusts = catalog
             .parties()
@@ -66,8 +78,9 @@ impl Context {
                     ),
                     cure: "give its sidecar a valid key, or remove it with `pontoon worker evict`"
                         .to_owned(),
-                    affects_calls: false,
-                    is_problem: false,
+                    kind: kind::EXPIRY.into(),
+                    subject: worker.id.to_string(),
+                    ..Default::default()
                 }
             }));
         }
@@ -129,6 +142,8 @@ fn model_conflicts(catalog: &Catalog) -> Vec<pb::Warning> {
         ),
         cure: "give it to one of them with `pontoon function alias`, or use a key for one function"
             .to_owned(),
+        kind: kind::SETTING.into(),
+        subject: model.to_owned(),
         ..Default::default()
     };
     by_functions.into_iter().map(warn).collect()
@@ -144,6 +159,8 @@ fn unattended_hold(catalog: &Catalog, responding: &[(&str, NodeState)]) -> Optio
     (format < FORMAT && is_unattended).then(|| pb::Warning {
         what: format!("only {} holds the stored format at {format}, so its replacement or removal makes a rollback impossible", holders.join(", ")),
         cure: format!("to keep that option, first set cluster.max_format = {format} on another node"),
+        kind: kind::SETTING.into(),
+        subject: holders.join(", "),
         ..Default::default()
     })
 }
@@ -174,8 +191,9 @@ fn too_few_regions(catalog: &Catalog) -> Option<pb::Warning> {
             names.join(", ")
         ),
         cure,
-        affects_calls: false,
-        is_problem: false,
+        kind: kind::TOLERANCE.into(),
+        subject: names.join(", "),
+        ..Default::default()
     })
 }
 
@@ -202,8 +220,9 @@ fn disagreements(states: &[(&str, NodeState)]) -> Vec<pb::Warning> {
             what: format!("nodes disagree on {key}: {}", groups.join(" against ")),
             cure: "give all nodes the same value, and restart those that you have changed"
                 .to_owned(),
-            affects_calls: false,
-            is_problem: false,
+            kind: kind::SETTING.into(),
+            subject: key.to_owned(),
+            ..Default::default()
         })
     };
     AGREED_SETTINGS
@@ -235,11 +254,11 @@ fn of_worker(worker: &Worker, host: &str, function: &str, problem: &Problem) -> 
         format!(" on {host}")
     };
     let name = Some(worker.name.to_string()).filter(|name| !name.is_empty());
+    let name = name.unwrap_or_else(|| worker.id.to_string());
     pb::Warning {
-        what: format!(
-            "worker {} of function {function}{place} {state}: {problem}",
-            name.unwrap_or_else(|| worker.id.to_string())
-        ),
+        what: format!("worker {name} of function {function}{place} {state}: {problem}"),
+        kind: kind::WORKER.into(),
+        subject: name,
         cure: cure.to_owned(),
         affects_calls: true,
         is_problem: false,
@@ -305,6 +324,13 @@ fn of_calls(name: &str, model: Option<&str>, status: &FunctionStatus) -> Option<
             status.waiting, status.failed
         ),
         cure: cure.to_owned(),
+        kind: match () {
+            () if status.is_down() => kind::NO_WORKER,
+            () if status.is_failing() => status.kind_of_failures(),
+            () => kind::WAITING_CALLS,
+        }
+        .into(),
+        subject: name.to_owned(),
         affects_calls: true,
         is_problem: false,
     })

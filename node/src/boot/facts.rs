@@ -1,14 +1,13 @@
 //! Collects the node's state for the ops port: readiness, Raft groups, workers, versions and disk usage.
 
 use super::parts::Parts;
-use super::warnings;
+use super::{resources, warnings};
 use crate::admin::function_statuses;
 use crate::dns;
 use crate::ops::Sources;
 use crate::ops::console::Console;
 use crate::ops::overview::{
-    DiskFacts, FunctionFacts, NodeFacts, Overview, VERSIONS_MAX, VersionFacts, WORKERS_MAX,
-    WorkerFacts,
+    FunctionFacts, NodeFacts, Overview, VERSIONS_MAX, VersionFacts, WORKERS_MAX, WorkerFacts,
 };
 use crate::ops::ready::{DirectoryFacts, Facts, GroupFacts};
 use pontoon_net::clock;
@@ -29,7 +28,7 @@ use pontoon_raft::directory::session::State;
 use pontoon_raft::group::Group;
 use pontoon_raft::machine::Machine;
 use std::collections::BTreeSet;
-use std::path::Path;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -97,6 +96,9 @@ pub(super) fn sources(
     }
 }
 
+/// A disk that has completed no write in this time has hung.
+const HUNG_AFTER: Duration = Duration::from_secs(10);
+
 /// Returns the handle that drains this node and reports its state.
 pub(super) fn switch(parts: &Parts, draining: Draining) -> DrainControl {
     let settings = parts.config.agreed.clone();
@@ -148,6 +150,14 @@ fn trouble(parts: &Parts) -> impl Fn() -> Option<String> + Send + Sync + 'static
     move || {
         let disk = cluster.storage_failure();
         let disk = disk.map(|why| format!("it can no longer write to its data directory: {why}"));
+        let hung = || {
+            let hangs = cluster.catalog().has_stalled_write(HUNG_AFTER)
+                || cluster
+                    .regions()
+                    .iter()
+                    .any(|(_, group)| group.has_stalled_write(HUNG_AFTER));
+            hangs.then(|| format!("a write to its data directory has hung for over {HUNG_AFTER:?}"))
+        };
         let expired = || {
             let until = tls.as_ref().filter(|tls| tls.has_expired())?.expiry().node;
             Some(format!(
@@ -163,7 +173,10 @@ fn trouble(parts: &Parts) -> impl Fn() -> Option<String> + Send + Sync + 'static
                 clock::utc(at)
             )),
         };
-        disk.or_else(expired).or_else(stale).or_else(token)
+        disk.or_else(hung)
+            .or_else(expired)
+            .or_else(stale)
+            .or_else(token)
     }
 }
 
@@ -288,7 +301,7 @@ fn overview(parts: &Parts) -> Arc<dyn Fn() -> Overview + Send + Sync> {
             nodes: nodes.collect(),
             versions: versions(),
             workers: workers(&cluster, &peers),
-            disk: disk(&data),
+            disk: resources::disk(&data),
             functions: functions(&cluster, &peers, &catalog),
             commits: commits(&cluster, &catalog),
             syncs: cluster.sync_durations(),
@@ -395,12 +408,4 @@ fn count_versions(cluster: &Cluster, peers: &Peers, catalog: &Catalog) -> Vec<Ve
         })
     });
     versions.take(VERSIONS_MAX).collect()
-}
-
-fn disk(data: &Path) -> Option<DiskFacts> {
-    let told = rustix::fs::statvfs(data).ok()?;
-    Some(DiskFacts {
-        free: told.f_bavail * told.f_frsize,
-        size: told.f_blocks * told.f_frsize,
-    })
 }

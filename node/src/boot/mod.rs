@@ -27,6 +27,7 @@ pub mod recovery;
 mod registration;
 mod removal;
 mod replicas;
+mod resources;
 mod warnings;
 mod wiring;
 

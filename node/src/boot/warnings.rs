@@ -1,7 +1,9 @@
 //! Computes a node's own warnings for `pontoon cluster health`, such as an expiring certificate or a second cluster.
 
 use super::parts::Parts;
+use crate::admin::FunctionStatus;
 use crate::config::Config;
+use pontoon_ctl::findings::kind;
 use pontoon_net::clock;
 use pontoon_net::text::shell_word;
 use pontoon_net::tls::Tls;
@@ -12,6 +14,7 @@ use pontoon_proto::format::FORMAT;
 use pontoon_proto::peer::Warning;
 use pontoon_proxy::auth::nvcf::{Authority, Expiry};
 use pontoon_proxy::peer::{Detour, Peers};
+use pontoon_proxy::telemetry::traffic::Failures;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::Node;
 use std::path::Path;
@@ -31,6 +34,7 @@ pub(super) fn of_node(parts: &Parts) -> impl Fn() -> Vec<Warning> + Send + Sync 
     let tls = parts.peers.tls().cloned();
     let front = parts.clients.front.clone();
     let peers = parts.peers.clone();
+    let resources = super::resources::watch(config.clone(), parts.counters.clone());
     move || {
         let catalog = cluster.catalog().state();
         let warnings = [
@@ -44,6 +48,7 @@ pub(super) fn of_node(parts: &Parts) -> impl Fn() -> Vec<Warning> + Send + Sync 
             authority
                 .as_ref()
                 .and_then(|authority| authority_token(&config, authority)),
+            early_failures(&config, &peers),
         ];
         let acme = config.acme.iter().zip(&front);
         let of_acme = acme.flat_map(|(acme, front)| acme.warnings(&config.name, &catalog, front));
@@ -56,35 +61,63 @@ pub(super) fn of_node(parts: &Parts) -> impl Fn() -> Vec<Warning> + Send + Sync 
             .chain(config.missing_names(tls.as_ref(), front.as_ref()))
             .chain(of_acme)
             .chain(detours)
+            .chain(resources.borrow().clone())
             .collect()
     }
 }
 
-fn warning(what: String, cure: impl Into<String>) -> Warning {
+fn warning(kind: &str, what: String, cure: impl Into<String>) -> Warning {
     Warning {
+        kind: kind.into(),
         what,
         cure: cure.into(),
-        is_problem: false,
+        ..Warning::default()
     }
+}
+
+/// Reports the calls that have failed before their function was known, so that no function has them.
+fn early_failures(config: &Config, peers: &Peers) -> Option<Warning> {
+    let Failures {
+        recent,
+        cause,
+        has_recovered,
+    } = peers.traffic().early_failures();
+    let status = FunctionStatus {
+        calls: recent.calls,
+        failed: recent.failed,
+        has_recovered,
+        ..FunctionStatus::default()
+    };
+    status.is_failing().then(|| {
+        warning(
+            status.kind_of_failures(),
+            format!("node {} has failed calls before their authorization: {} failed in 5 min (the last: {cause})", config.name, recent.failed),
+            "see the `call` lines in its log",
+        )
+    })
 }
 
 fn detour(config: &Config, catalog: &Catalog, peers: &Peers, to: &Node) -> Option<Warning> {
     let Detour { via, cause } = peers.detour(to.at.node)?;
-    Some(warning(
-        format!(
-            "node {} reaches {} only through {}: {cause}",
-            config.name,
-            to.name,
-            catalog.node(via)?.name
-        ),
-        "repair the network or firewall between them; direct connections return within a minute",
-    ))
+    let what = format!(
+        "node {} reaches {} only through {}: {cause}",
+        config.name,
+        to.name,
+        catalog.node(via)?.name
+    );
+    let cure =
+        "repair the network or firewall between them; direct connections return within a minute";
+    Some(Warning {
+        subject: format!("{}/{}", config.name, to.name),
+        ..warning(kind::DETOUR, what, cure)
+    })
 }
 
 fn second_cluster(config: &Config, catalog: &Catalog) -> Option<Warning> {
     let founds_alone = config.bootstrap && config.members.len() == 1 && config.number().is_some();
     (founds_alone && catalog.members().count() > 1).then(|| {
         warning(
+            kind::SETTING,
             format!("node {} would bootstrap a second cluster if it lost its data directory", config.name),
             "add `bootstrap = false` under [cluster] in its configuration (cluster.bootstrap = false), and restart it",
         )
@@ -98,11 +131,13 @@ fn held_format(config: &Config, catalog: &Catalog) -> Option<Warning> {
     (held < FORMAT).then(|| {
         if stored > held {
             warning(
+                kind::SETTING,
                 format!("node {name} has cluster.max_format = {held}, but the stored format is {stored} already"),
                 "remove that setting; a rollback is no longer possible",
             )
         } else {
             warning(
+                kind::SETTING,
                 format!("the stored format is held at {held} by node {name}, so features of format {FORMAT} are rejected"),
                 "once you need no rollback, remove cluster.max_format from its configuration, and restart it",
             )
@@ -131,7 +166,7 @@ fn own_certificate(config: &Config, tls: &Tls) -> Option<Warning> {
     let soon = expiring(config, "tls.cert_file", until, CERTIFICATE_NOTICE);
     match tls.renews() {
         Renews::Outside(_) => None,
-        Renews::Never => Some(warning(soon?, REPLACE)),
+        Renews::Never => Some(warning(kind::EXPIRY, soon?, REPLACE)),
         Renews::Cannot { why, due } => {
             // Without `tls.ca_key_file` the key may be offline on purpose, and nothing needs to be done yet.
             let expects_key = config
@@ -144,6 +179,7 @@ fn own_certificate(config: &Config, tls: &Tls) -> Option<Warning> {
             let expires = expiring(config, "tls.cert_file", until, u64::from(u32::MAX))?;
             let directory = tls.files().cert.parent().unwrap_or(Path::new("."));
             Some(warning(
+                kind::EXPIRY,
                 format!("{expires}, and the node can't renew it: {why}"),
                 format!(
                     "give it the CA's key, or run `pontoon cert node --ca CA-DIR --name {name} --out {} --force` there; no restart is needed",
@@ -156,6 +192,7 @@ fn own_certificate(config: &Config, tls: &Tls) -> Option<Warning> {
 
 fn ca(config: &Config, tls: &Tls) -> Option<Warning> {
     Some(warning(
+        kind::EXPIRY,
         expiring(config, "tls.ca_file", tls.expiry().ca, CA_NOTICE)?,
         "replace the CA, as described under [tls] in configuration.md; sidecars then need new tokens",
     ))
@@ -168,7 +205,7 @@ fn client_certificate(config: &Config, front: &FrontendTls) -> Option<Warning> {
         front.expires(),
         CERTIFICATE_NOTICE,
     )?;
-    (!front.is_that_of_node()).then(|| warning(what, REPLACE))
+    (!front.is_that_of_node()).then(|| warning(kind::EXPIRY, what, REPLACE))
 }
 
 fn authority_token(config: &Config, authority: &Authority) -> Option<Warning> {
@@ -176,6 +213,7 @@ fn authority_token(config: &Config, authority: &Authority) -> Option<Warning> {
         return None;
     };
     Some(warning(
+        kind::EXPIRY,
         format!(
             "the token of node {} for the authority expires at {}",
             config.name,

@@ -123,7 +123,8 @@ impl Config {
                 missing.join(", ")
             ),
             cure,
-            is_problem: false,
+            kind: pontoon_ctl::findings::kind::SETTING.into(),
+            ..Warning::default()
         })
     }
 

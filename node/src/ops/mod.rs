@@ -16,6 +16,7 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use overview::Overview;
+use pontoon_ctl::findings::Finding;
 use pontoon_net::log::RepeatFilter;
 use pontoon_net::metrics;
 use pontoon_net::socket::{self, TcpListener, TcpStream};
@@ -26,6 +27,7 @@ use pontoon_proto::peer::NodeState;
 use pontoon_proxy::proxies::Proxies;
 use pontoon_proxy::telemetry::metrics::Metrics;
 use ready::{Facts, GroupFacts, Readiness};
+use std::collections::BTreeMap;
 use std::io::Cursor;
 use std::sync::Arc;
 use std::time::Duration;
@@ -223,6 +225,9 @@ pub fn metrics_page(sources: &Sources) -> String {
     metrics::process(&mut text);
     render_groups(&(sources.facts)().groups, &mut text);
     (sources.overview)().render(&mut text);
+    if let Some(Ok(seen)) = sources.console.as_ref().map(|console| console.admin.seen()) {
+        render_findings(&seen.findings(None), &mut text);
+    }
     let certificates = (sources.certificates)();
     render_certificates(&certificates, pontoon_net::clock::unix_seconds(), &mut text);
     text
@@ -238,6 +243,37 @@ fn answer(status: StatusCode, kind: &'static str, body: String) -> Response<Full
         header::HeaderValue::from_static("no-store"),
     );
     response
+}
+
+/// Renders the first findings. One lost node may leave each worker with one.
+fn render_findings(findings: &[Finding], out: &mut String) {
+    const FINDINGS_MAX: usize = 100;
+    let name = "pontoon_findings";
+    metrics::header(
+        out,
+        name,
+        "The findings of `pontoon cluster health`, as this node sees them.",
+        "gauge",
+    );
+    let mut counts = BTreeMap::new();
+    for one in findings.iter().take(FINDINGS_MAX) {
+        *counts
+            .entry((&*one.kind, one.severity, &*one.subject))
+            .or_insert(0.0) += 1.0;
+    }
+    for ((kind, severity, subject), count) in counts {
+        let severity = format!("{severity:?}").to_lowercase();
+        metrics::sample(
+            out,
+            name,
+            &[
+                ("kind", kind),
+                ("severity", &severity),
+                ("subject", subject),
+            ],
+            count,
+        );
+    }
 }
 
 /// Renders the time until each certificate expires, which is negative afterwards.

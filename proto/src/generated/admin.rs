@@ -101,6 +101,12 @@ pub struct Warning {
     /// It makes the cluster unhealthy.
     #[prost(bool, tag = "4")]
     pub is_problem: bool,
+    /// Its kind, such as `failed_calls`. Empty from releases up to 0.5.0.
+    #[prost(string, tag = "5")]
+    pub kind: ::prost::alloc::string::String,
+    /// The name of the affected node, worker or function; `A/B` for the link from node A to node B.
+    #[prost(string, tag = "6")]
+    pub subject: ::prost::alloc::string::String,
 }
 /// A failure domain with its own nodes and its own directory.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -554,6 +554,9 @@ pub struct RecentCalls {
     /// In `models`: the name of the model.
     #[prost(string, tag = "6")]
     pub model: ::prost::alloc::string::String,
+    /// The last failure was over a minute ago, and a call has succeeded since.
+    #[prost(bool, tag = "7")]
+    pub has_recovered: bool,
 }
 /// One counter of a node's stateless calls.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -763,6 +766,12 @@ pub struct Warning {
     /// It makes the cluster unhealthy.
     #[prost(bool, tag = "3")]
     pub is_problem: bool,
+    /// As in the admin API. Empty from releases up to 0.5.0.
+    #[prost(string, tag = "4")]
+    pub kind: ::prost::alloc::string::String,
+    /// Empty if it is the node itself.
+    #[prost(string, tag = "5")]
+    pub subject: ::prost::alloc::string::String,
 }
 /// Starts or cancels the callee's drain.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

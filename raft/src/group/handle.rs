@@ -294,6 +294,11 @@ impl<M: Machine> Group<M> {
         self.status().votes && !self.0.beats.no_vote()
     }
 
+    /// Whether this replica has waited this long for a write of its log.
+    pub fn has_stalled_write(&self, limit: Duration) -> bool {
+        self.core().log.is_stalled(limit)
+    }
+
     /// This replica's status, for display.
     pub fn status(&self) -> Status {
         let core = self.core();

@@ -5,7 +5,7 @@
 //! [`metrics`] counts sessions, tunnels and relays. [`history`] keeps recent events for `pontoon session explain`.
 
 pub(crate) mod access_log;
-pub(crate) mod close;
+pub mod close;
 pub mod counters;
 pub(crate) mod history;
 pub mod log_limiter;

@@ -12,6 +12,7 @@ mod conversations;
 mod ejection;
 mod ending;
 mod errors;
+mod findings;
 mod forwarding;
 mod function_names;
 mod isolation;

@@ -1,6 +1,6 @@
-//! Groups the cluster's problems and warnings by their remedy, into the findings that the web console lists.
+//! Groups the cluster's findings by their fix, for the web console.
 
-use pontoon_ctl::findings::Problem;
+use pontoon_ctl::findings::{self as list, Severity};
 use serde::Serialize;
 
 /// Maximum number of texts in one finding. One lost node may leave each worker with a problem.
@@ -18,14 +18,15 @@ pub(super) struct Finding {
     affects_calls: bool,
 }
 
-pub(super) fn merge(problems: Vec<Problem>) -> Vec<Finding> {
+pub(super) fn merge(all: &[list::Finding], severity: Severity) -> Vec<Finding> {
     let mut findings: Vec<Finding> = Vec::new();
-    for Problem {
+    for list::Finding {
         what,
         cure,
         why,
         affects_calls,
-    } in problems
+        ..
+    } in all.iter().filter(|one| one.severity == severity).cloned()
     {
         let what = if why.is_empty() {
             what
@@ -48,7 +49,7 @@ pub(super) fn merge(problems: Vec<Problem>) -> Vec<Finding> {
             }),
         }
     }
-    findings.sort_by_key(|finding| !finding.affects_calls);
+
     findings
 }
 
@@ -57,19 +58,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn o_con_1_identical_findings_appear_once_and_those_of_callers_first() {
-        let problem = |what: &str, cure: &str| Problem {
+    fn o_con_1_identical_findings_appear_once() {
+        let problem = |what: &str, cure: &str| list::Finding {
+            kind: String::new(),
+            severity: Severity::Problem,
+            subject: String::new(),
             what: what.into(),
             cure: cure.into(),
             why: String::new(),
             affects_calls: cure == "urgent",
         };
-        let merged = merge(vec![
-            problem("a", "later"),
-            problem("b", "urgent"),
-            problem("a", "later"),
-            problem("c", "later"),
-        ]);
+        let merged = merge(
+            &[
+                problem("b", "urgent"),
+                problem("a", "later"),
+                problem("a", "later"),
+                problem("c", "later"),
+            ],
+            Severity::Problem,
+        );
         let shown: Vec<_> = merged
             .iter()
             .map(|finding| (finding.what.join(" "), finding.total))

@@ -1,7 +1,7 @@
 //! The web console: a live, read-only page that shows the cluster (contract O-CON-1).
 //!
 //! The page, its style and its scripts are beside this file, and embedded in the binary. They fetch JSON: [`snapshot`] has
-//! the cluster's state with its [`verdict`], [`graphs`] the calls of the last hour, [`recent`] recent events, and
+//! the cluster's state with its [`findings`], [`graphs`] the calls of the last hour, [`recent`] recent events, and
 //! `explain` the history of one session. Each response has a size limit, whatever the cluster's size. [`access`] controls
 //! access.
 
@@ -10,7 +10,6 @@ mod findings;
 mod graphs;
 mod recent;
 mod snapshot;
-mod verdict;
 
 use crate::admin;
 use access::{AccessPolicy, Verdict};
@@ -67,7 +66,7 @@ const LATELY_FRESH: Duration = Duration::from_secs(5);
 
 /// The console of one node.
 pub struct Console {
-    admin: admin::Context,
+    pub(super) admin: admin::Context,
     access: AccessPolicy,
     snapshot: Shared<ClusterSnapshot>,
     recent: Shared<RecentEvents>,
@@ -148,8 +147,10 @@ impl Console {
         let asked = |key| asked.get(key).map_or("", String::as_str);
         match path {
             "/console/look" => {
-                let snapshot =
-                    shared(&self.snapshot, FRESH, ClusterSnapshot::at(&self.admin)).await;
+                let snapshot = shared(&self.snapshot, FRESH, async {
+                    ClusterSnapshot::at(&self.admin)
+                })
+                .await;
                 snapshot.map_or_else(
                     |status| failure(&status),
                     |snapshot| {
@@ -191,9 +192,11 @@ impl Console {
             .await
             .take_if(|(_, last)| last.0 != search);
         let gather = async {
-            let functions = shared(&self.snapshot, FRESH, ClusterSnapshot::at(&self.admin))
-                .await?
-                .function_ids(search);
+            let functions = shared(&self.snapshot, FRESH, async {
+                ClusterSnapshot::at(&self.admin)
+            })
+            .await?
+            .function_ids(search);
             Ok((
                 search.to_owned(),
                 Graphs::gather(&self.admin, &functions).await,

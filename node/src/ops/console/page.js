@@ -130,7 +130,7 @@ function standing(node) {
   return node.ready ? ["ready", , "good"] : ["not ready", , "warn"];
 }
 
-function health({ verdict: { level, text, stale }, problems, warnings, functions, nodes, workers }) {
+function health({ verdict: { level, text, stale }, problems, warnings, notes, functions, nodes, workers }) {
   const verdict = $("verdict");
   if (verdict.textContent !== text) verdict.textContent = text;
   verdict.className = level;
@@ -143,6 +143,7 @@ function health({ verdict: { level, text, stale }, problems, warnings, functions
   findings($("impact"), [...problems.rows, ...warnings.rows].filter((row) => row.affects_calls));
   findings($("problems"), problems.rows.filter((row) => !row.affects_calls));
   findings($("warnings"), warnings.rows.filter((row) => !row.affects_calls));
+  findings($("notes"), notes.rows);
 }
 
 /** Dims the data and shows the reason; an empty reason means that the data is current. */

@@ -2,10 +2,9 @@
 //! and sessions.
 
 use super::findings::{self, Finding};
-use super::verdict::{Facts, Verdict};
+
 use crate::admin::{self, FunctionStatus, STATES};
-use pontoon_ctl::findings::is_ready;
-use pontoon_ctl::findings::{Problem, Seen};
+use pontoon_ctl::findings::{Seen, Severity, Verdict, is_ready};
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{FunctionId, RequestId, VersionId, WorkerId};
@@ -22,17 +21,25 @@ const ROWS: usize = 100;
 
 /// A snapshot of the whole cluster, from this node's replicas. With 1,000 workers it takes a few milliseconds.
 pub(super) struct ClusterSnapshot {
-    cluster: pb::Cluster,
     unix_ms: u64,
     seen: Seen,
     problems: Vec<Finding>,
     warnings: Vec<Finding>,
+    notes: Vec<Finding>,
     regions: Vec<Region>,
     missing: Option<&'static str>,
-    verdict: Verdict,
+    verdict: Headline,
     status: pb::StatusReply,
     /// Those that need attention come first, then those with workers.
     functions: Vec<FunctionRow>,
+}
+
+#[derive(Serialize)]
+struct Headline {
+    #[serde(flatten)]
+    verdict: Verdict,
+    /// Why the page's data may be out of date; empty if it is current.
+    stale: String,
 }
 
 #[derive(Serialize)]
@@ -81,13 +88,14 @@ pub(super) struct Page<'a> {
     unix_ms: u64,
     /// The first thing that a cluster without workers still needs: tenant, function, version, worker.
     missing: Option<&'a str>,
-    verdict: &'a Verdict,
+    verdict: &'a Headline,
     url: &'a str,
     certificate_expires_unix: u64,
     services: Rows<&'a pb::Service>,
     functions: Rows<&'a FunctionRow>,
     problems: Rows<&'a Finding>,
     warnings: Rows<&'a Finding>,
+    notes: Rows<&'a Finding>,
     regions: &'a [Region],
     nodes: Rows<&'a pb::Node>,
     groups: Rows<&'a pb::Group>,
@@ -133,15 +141,13 @@ struct SessionRow {
 
 impl ClusterSnapshot {
     /// Takes a snapshot.
-    pub(super) async fn at(admin: &admin::Context) -> Result<ClusterSnapshot, Status> {
+    pub(super) fn at(admin: &admin::Context) -> Result<ClusterSnapshot, Status> {
         let catalog = admin.catalog();
-        let mut nodes = admin.list_nodes().nodes;
-        nodes.retain(|node| node.standing != "removed");
-        let mut workers = admin
-            .list_workers(&pb::ListWorkersRequest::default())?
-            .workers;
+        let mut seen = admin.seen()?;
+        let all = seen.findings(None);
+        seen.nodes.retain(|node| node.standing != "removed");
         // Workers that may need attention come first, then the fullest.
-        workers.sort_by_key(|worker| {
+        seen.workers.sort_by_key(|worker| {
             let free = worker.slots.saturating_sub(worker.slots_used);
             (
                 is_ready(worker) && worker.problem.is_empty(),
@@ -149,25 +155,19 @@ impl ClusterSnapshot {
                 worker.name.clone(),
             )
         });
-        let seen = Seen {
-            nodes,
-            groups: admin.list_groups(false).await?.groups,
-            workers,
-        };
-        let cluster = admin.show_cluster();
-        let functions = functions(admin, &catalog);
-        let [of_cluster, warnings] = Problem::of_cluster(&cluster);
-        let problems = findings::merge([seen.problems(None), of_cluster].concat());
         Ok(ClusterSnapshot {
-            verdict: verdict(&seen, &functions, problems.len()),
-            functions,
+            verdict: Headline {
+                verdict: Verdict::of(&seen, &all),
+                stale: stale(&seen),
+            },
+            functions: functions(admin, &catalog),
             status: admin.status(),
-            regions: regions(admin, &catalog, &cluster, &seen),
+            regions: regions(admin, &catalog, &seen),
             missing: missing(&catalog, &seen),
-            problems,
-            warnings: findings::merge(warnings),
+            problems: findings::merge(&all, Severity::Problem),
+            warnings: findings::merge(&all, Severity::Warning),
+            notes: findings::merge(&all, Severity::Note),
             unix_ms: clock::unix_ms(),
-            cluster,
             seen,
         })
     }
@@ -178,13 +178,14 @@ impl ClusterSnapshot {
         let directories: Vec<_> = admin.cluster.regions();
         let directories: Vec<_> = directories.iter().map(|(_, group)| group.state()).collect();
         Page {
-            cluster: &self.cluster.id,
+            cluster: &self.seen.cluster.id,
             build: crate::version::text(),
-            node: &self.cluster.answered_by,
+            node: &self.seen.cluster.answered_by,
             unix_ms: self.unix_ms,
             missing: self.missing,
             problems: Rows::first(self.problems.iter(), ROWS),
             warnings: Rows::first(self.warnings.iter(), ROWS),
+            notes: Rows::first(self.notes.iter(), ROWS),
             regions: &self.regions,
             nodes: Rows::first(self.seen.nodes.iter(), ROWS),
             groups: Rows::first(self.seen.groups.iter(), ROWS),
@@ -344,35 +345,20 @@ fn functions(admin: &admin::Context, catalog: &Catalog) -> Vec<FunctionRow> {
     rows.into_iter().map(|(_, row)| row).collect()
 }
 
-fn verdict(seen: &Seen, functions: &[FunctionRow], problems: usize) -> Verdict {
-    let (catalog, regions): (Vec<_>, Vec<_>) =
-        seen.groups.iter().partition(|group| group.number == 0);
-    let named = |state| {
-        functions
-            .iter()
-            .filter(|row| row.state == state)
-            .map(|row| row.name.as_str())
-            .collect()
-    };
-    let disconnected = |has_quorum_elsewhere: bool| {
-        let groups = regions.iter().filter(|group| {
-            !group.connected && group.connected_at.is_empty() != has_quorum_elsewhere
-        });
-        groups.map(|group| group.name.as_str()).collect()
-    };
-    let facts = Facts {
-        regions: regions.len(),
-        regions_without_quorum: disconnected(false),
-        regions_out_of_reach: disconnected(true),
-        catalog_lacks_quorum: catalog
-            .iter()
-            .any(|group| !group.connected && group.connected_at.is_empty()),
-        functions_down: named("down"),
-        functions_failing: named("failing"),
-        workers_ready: functions.iter().map(|row| row.status.workers_ready).sum(),
-        problems,
-    };
-    facts.verdict()
+fn stale(seen: &Seen) -> String {
+    let regions = seen
+        .groups
+        .iter()
+        .filter(|group| group.number != 0 && !group.connected);
+    match Vec::from_iter(regions.map(|group| group.name.as_str()))
+        .join(", ")
+        .as_str()
+    {
+        "" => String::new(),
+        names => format!(
+            "This node has no quorum in {names}, so the workers, slots and sessions below may be out of date."
+        ),
+    }
 }
 
 /// The sessions whose ids start with `search`, ignoring hyphens. An empty search matches all.
@@ -407,14 +393,9 @@ fn missing(catalog: &Catalog, seen: &Seen) -> Option<&'static str> {
     }
 }
 
-fn regions(
-    admin: &admin::Context,
-    catalog: &Catalog,
-    cluster: &pb::Cluster,
-    seen: &Seen,
-) -> Vec<Region> {
+fn regions(admin: &admin::Context, catalog: &Catalog, seen: &Seen) -> Vec<Region> {
     let groups: BTreeMap<_, _> = admin.cluster.regions().into_iter().collect();
-    let living = cluster.regions.iter().filter(|region| !region.gone);
+    let living = seen.cluster.regions.iter().filter(|region| !region.gone);
     let regions = living.map(|region| {
         let nodes = seen.nodes.iter().filter(|node| node.region == region.name);
         let reachable = nodes.filter(|node| node.reachable);

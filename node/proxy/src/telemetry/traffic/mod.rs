@@ -24,6 +24,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// The maximum number of functions that are counted separately: up to 6 KB of memory each, and 1 KB in each scrape. A function
 /// leaves after an hour without calls.
@@ -37,6 +38,9 @@ const MODELS_MAX: usize = 1_000;
 
 /// The maximum number of functions, and of models, in one message to another node.
 pub const REPORTED_MAX: usize = 100;
+
+/// Failures are over once a call has succeeded, and none has failed for this long.
+const RECOVERED_AFTER: Duration = Duration::from_secs(60);
 
 /// A call that has ended.
 pub(crate) struct Finished {
@@ -73,6 +77,8 @@ struct State {
     /// Calls of functions without histograms of their own.
     other_histograms: Arc<Histograms>,
     total: History,
+    /// The failures before the function was known.
+    early: Counts,
     /// The minute in which idle functions were last removed.
     minute: u64,
     /// The last report of each other node.
@@ -88,6 +94,8 @@ struct Counts {
     history: History,
     /// The cause of the last failure.
     cause: String,
+    failed_at: Option<Instant>,
+    has_succeeded_since: bool,
 }
 
 impl Counts {
@@ -101,9 +109,17 @@ impl Counts {
         self.calls[call.outcome.index()] += 1;
         self.history
             .record(minute, call.outcome.is_failure(), call.first_byte);
-        call.cause
-            .as_ref()
-            .inspect(|cause| self.cause.clone_from(cause));
+        self.has_succeeded_since |= call.outcome == Outcome::Succeeded;
+        if let Some(cause) = &call.cause {
+            self.cause.clone_from(cause);
+            self.failed_at = Some(clock::now());
+            self.has_succeeded_since = false;
+        }
+    }
+
+    fn is_calm(&self) -> bool {
+        self.failed_at
+            .is_none_or(|at| at.elapsed() >= RECOVERED_AFTER)
     }
 }
 
@@ -114,6 +130,8 @@ pub struct Failures {
     pub recent: Recent,
     /// The cause of the last one at some node; empty from releases up to 0.4.0.
     pub cause: String,
+    /// At each of those nodes, a call has succeeded since, and none has failed for a minute.
+    pub has_recovered: bool,
 }
 
 #[derive(Debug, Default)]
@@ -156,6 +174,9 @@ impl Traffic {
         state
             .total
             .record(state.minute, has_failed, call.first_byte);
+        if call.function.is_none() {
+            state.early.record(state.minute, call);
+        }
         let mut tokens = call.tokens;
         if let Some(key) = call.function.zip(call.model.clone())
             && (state.models.len() < MODELS_MAX || state.models.contains_key(&key))
@@ -193,6 +214,7 @@ impl Traffic {
                 failed,
                 cause: counts.cause.clone(),
                 model: model.to_owned(),
+                has_recovered: counts.has_succeeded_since && counts.is_calm(),
                 models: Vec::new(),
             })
         };
@@ -225,6 +247,19 @@ impl Traffic {
         functions
     }
 
+    /// This node's recent failures that no function has, among all its calls.
+    pub fn early_failures(&self) -> Failures {
+        let state = self.lock();
+        Failures {
+            recent: Recent {
+                failed: state.early.history.recent(state.minute).failed,
+                ..state.total.recent(state.minute)
+            },
+            cause: state.early.cause.clone(),
+            has_recovered: state.early.is_calm(),
+        }
+    }
+
     /// Replaces the reports of other nodes with those of the latest round of pings.
     pub(crate) fn set_failures_elsewhere(&self, reports: BTreeMap<NodeId, Vec<pb::RecentCalls>>) {
         self.state.lock().failures_elsewhere = reports;
@@ -242,6 +277,8 @@ impl Traffic {
             };
             let model = Some(report.model.clone()).filter(|name| !name.is_empty());
             let sum = sums.entry((id, model)).or_default();
+            sum.has_recovered =
+                report.has_recovered && (sum.has_recovered || sum.recent.calls == 0);
             sum.recent.calls = sum.recent.calls.saturating_add(report.calls);
             sum.recent.failed = sum.recent.failed.saturating_add(report.failed);
             sum.cause = printable(&report.cause);
@@ -350,6 +387,7 @@ mod tests {
                 failed: 2,
             },
             cause: "no worker".to_owned(),
+            has_recovered: false,
         };
         let id = FunctionId(uuid::Uuid::from_u128(1));
         let expected = [None, Some("qwen".to_owned())].map(|model| ((id, model), failures.clone()));

@@ -30,6 +30,8 @@ struct State {
     models: BTreeMap<String, u32>,
     blobs: BTreeSet<String>,
     pull: Pull,
+    /// The last line of each chat, which follows after two seconds. Without it, a chat is no stream.
+    chat_end: Option<Value>,
 }
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
@@ -58,6 +60,10 @@ impl Ollama {
         self.0.lock().pull = pull;
     }
 
+    pub fn end_chats_with(&self, line: Value) {
+        self.0.lock().chat_end = Some(line);
+    }
+
     pub fn revision(&self, model: &str) -> Option<u32> {
         self.0.lock().models.get(model).copied()
     }
@@ -80,7 +86,20 @@ impl Ollama {
             .trim_start_matches("registry.ollama.ai/library/")
             .trim_end_matches(":latest")
             .to_owned();
+        let chat_end = self.0.lock().chat_end.clone();
         let (status, value) = match parts.uri.path() {
+            "/api/chat" if let Some(end) = chat_end => {
+                let end = stream::once(async move {
+                    tokio::time::sleep(Duration::from_secs(2)).await;
+                    end
+                });
+                let lines = stream::iter([json!({"done": false})]).chain(end);
+                let frames = lines.map(|line| Ok(Frame::data(format!("{line}\n").into())));
+                let response = Response::builder().header("content-type", "application/x-ndjson");
+                return Ok(response
+                    .body(StreamBody::new(frames).boxed_unsync())
+                    .expect("a response"));
+            }
             "/api/pull" if body["stream"] == false => self.pull(model).await,
             "/api/pull" => {
                 let first = stream::iter([json!({"status": "pulling"})]);

@@ -1,0 +1,316 @@
+//! The problems of nodes, of the links between them, and of their groups.
+
+use super::{Finding, Seen, is_drained, is_ready, kind};
+use pontoon_proto::admin as pb;
+
+/// The number of nodes that a worker's sidecar should be attached to, if that many are reachable.
+const ATTACHED: usize = 2;
+
+/// The smallest number of voters that can tolerate a failure.
+const TOLERANT_VOTERS_MIN: usize = 3;
+
+const REPAIR_DISK: &str = "free space on that disk or repair it, and keep the data directory";
+
+const CHECK_NETWORK: &str = "check the network and the firewalls between the nodes";
+
+impl Seen {
+    /// `reported` has the detours.
+    pub(super) fn problems(&self, without: Option<&str>, reported: &[Finding]) -> Vec<Finding> {
+        // Stopping a node that is already down costs no fault tolerance, so only quorums are checked then.
+        let broken = |node: &pb::Node| !node.reachable || node.standing == "dead";
+        let goes = |node: &pb::Node| Some(node.name.as_str()) == without;
+        let leaving = self.nodes.iter().find(|node| goes(node));
+        let is_broken = leaving.is_some_and(|node| broken(node) || has_lost_disk(node));
+        let others = || self.nodes.iter().filter(|node| !goes(node));
+        let mut problems: Vec<Finding> = others().filter_map(of_node).collect();
+        problems.extend(
+            self.groups
+                .iter()
+                .filter_map(|group| of_group(group, is_broken)),
+        );
+        problems.extend(
+            self.groups
+                .iter()
+                .flat_map(|group| self.of_replicas(group, without)),
+        );
+        problems.extend(
+            self.groups
+                .iter()
+                .filter_map(|group| self.of_removed_voters(group)),
+        );
+        for node in others().filter(|node| !broken(node)) {
+            // A node that the queried one can't reach either has a problem of its own.
+            let responding = others().filter(|other| !broken(other));
+            let unreachable = responding.filter(|other| node.cannot_reach.contains(&other.name));
+            problems.extend(unreachable.map(|other| {
+                Finding::problem(
+                    kind::LINK,
+                    &format!("{}/{}", node.name, other.name),
+                    format!("node {} can't reach {}", node.name, other.name),
+                    CHECK_NETWORK,
+                )
+            }));
+        }
+        if let Some(leaving) = leaving.filter(|node| !broken(node)) {
+            let rest = Vec::from_iter(others().filter(|node| !broken(node)));
+            problems.extend(of_last_path(&leaving.name, &rest, reported));
+        }
+        // A cluster's only node is exempt, or it could never be stopped.
+        let is_member = |node: &pb::Node| node.standing == "member" && node.reachable;
+        if let Some(leaving) = leaving
+            && !broken(leaving)
+            && others().any(is_member)
+        {
+            let groups = self.groups.iter();
+            problems.extend(groups.filter_map(|group| of_last_vote(group, &leaving.name)));
+            problems.extend(of_last_server(leaving, others()));
+        }
+        let reachable = self.nodes.iter().filter(|node| node.reachable).count();
+        let wanted = reachable.min(ATTACHED);
+        problems.extend(self.workers.iter().filter_map(|worker| {
+            let attached = worker.attached_at.len();
+            let short = is_ready(worker) && attached < wanted;
+            short.then(|| {
+                Finding::problem(
+                    kind::ATTACHMENT,
+                    &worker.id,
+                    format!(
+                        "worker {} is attached to {attached} of {wanted} nodes",
+                        worker.id
+                    ),
+                    "its sidecar is trying to attach to another node; check the sidecar's log",
+                )
+            })
+        }));
+        problems
+    }
+
+    /// The problems of a group's replicas, except at another node that is about to stop.
+    fn of_replicas(&self, group: &pb::Group, without: Option<&str>) -> Vec<Finding> {
+        let failed = |node: &str, place: &str, error: &str| {
+            let has_copy = |group: &pb::Group| {
+                group.connected_at.iter().any(|other| other != node)
+                    || group.connected && node != self.cluster.answered_by
+            };
+            let cure = if self.groups.iter().all(has_copy) {
+                "restart that node, with an empty data directory if its disk has failed"
+            } else {
+                REPAIR_DISK
+            };
+            Finding::problem(
+                kind::STORAGE,
+                node,
+                format!("group {} has failed on {place}: {error}", group.name),
+                cure,
+            )
+        };
+        let own = Some(&group.failed).filter(|error| !error.is_empty());
+        let mut problems =
+            Vec::from_iter(own.map(|error| failed(&self.cluster.answered_by, "this node", error)));
+        for (node, error) in group
+            .disconnected_at
+            .iter()
+            .filter(|(node, _)| Some(node.as_str()) != without)
+        {
+            let place = format!("node {node}");
+            if !error.is_empty() {
+                problems.push(failed(node, &place, error));
+            } else if group.connected || !group.connected_at.is_empty() {
+                problems.push(cut_off(&place, group));
+            }
+        }
+        problems
+    }
+
+    /// Reports that a group needs removed nodes for its quorum, because their votes have not moved yet.
+    fn of_removed_voters(&self, group: &pb::Group) -> Option<Finding> {
+        let is_removed = |name: &&str| {
+            let mut named = self
+                .nodes
+                .iter()
+                .filter(|node| node.name == **name)
+                .peekable();
+            named.peek().is_some() && named.all(|node| node.standing == "removed")
+        };
+        let removed = Vec::from_iter(group.voters.iter().map(String::as_str).filter(is_removed));
+        (group.connected && !removed.is_empty() && 2 * removed.len() >= group.voters.len()).then(
+            || {
+                Finding::problem(
+                    kind::TOLERANCE,
+                    &group.name,
+                    format!(
+                        "group {} still needs the removed {} for its quorum",
+                        group.name,
+                        removed.join(" and ")
+                    ),
+                    "don't stop a removed node: it exits by itself once its votes have moved",
+                )
+            },
+        )
+    }
+}
+
+fn of_node(node: &pb::Node) -> Option<Finding> {
+    let name = &node.name;
+    match node.standing.as_str() {
+        "dead" => Some(Finding::problem(
+            kind::NODE,
+            name,
+            format!("node {name} is dead"),
+            format!("start it, or remove it with `pontoon node remove {name}`"),
+        )),
+        "member" if !node.reachable => Some(Finding {
+            why: node.trouble.clone(),
+            ..Finding::problem(
+                kind::NODE,
+                name,
+                format!("node {name} is not reachable"),
+                "start it, or check the network between the nodes",
+            )
+        }),
+        "member" if has_lost_disk(node) => Some(Finding::problem(
+            kind::STORAGE,
+            name,
+            format!("node {name} reports an error"),
+            format!("{}; {REPAIR_DISK}", node.trouble),
+        )),
+        "member" if !node.trouble.is_empty() => Some(Finding::problem(
+            kind::NODE,
+            name,
+            format!("node {name} reports an error"),
+            format!("{}; check its log", node.trouble),
+        )),
+        // DNS and load balancers send no clients to it.
+        "member" if node.stage == "serving" && !node.ready => Some(Finding::problem(
+            kind::NODE,
+            name,
+            format!("node {name} is not ready"),
+            format!(
+                "`curl {}/readyz` shows the cause; a node needs a few seconds after it starts",
+                node.ops
+            ),
+        )),
+        _ => None,
+    }
+}
+
+fn of_group(group: &pb::Group, is_broken: bool) -> Option<Finding> {
+    let name = &group.name;
+    if !group.failed.is_empty() {
+        return None;
+    }
+    if !group.connected && !group.connected_at.is_empty() {
+        return Some(cut_off("the queried node", group));
+    }
+    if !group.connected {
+        let recover = match name.as_str() {
+            "catalog" => "pontoon node recover-catalog".to_owned(),
+            region => format!("pontoon region recover {region}"),
+        };
+        return Some(
+            Finding::problem(
+                kind::QUORUM,
+                name,
+                format!("group {name} has no quorum"),
+                format!(
+                    "start its nodes ({}); if most are permanently lost, see `{recover} --help`",
+                    group.voters.join(", ")
+                ),
+            )
+            .affecting_calls(),
+        );
+    }
+    if group.leader.is_empty() {
+        return Some(Finding::problem(
+            kind::TOLERANCE,
+            name,
+            format!("group {name} has no leader"),
+            "an election takes about a second; check again",
+        ));
+    }
+    let is_tolerant =
+        is_broken || group.voters.len() < TOLERANT_VOTERS_MIN || group.failure_tolerance >= 1;
+    (!is_tolerant).then(|| {
+        Finding::problem(
+            kind::TOLERANCE,
+            name,
+            format!("group {name} has no fault tolerance left"),
+            "start the missing nodes, or add one; a new node needs a few seconds to become a voter",
+        )
+    })
+}
+
+fn has_lost_disk(node: &pb::Node) -> bool {
+    node.reachable && node.trouble.contains("to its data directory")
+}
+
+/// Reports the nodes of the `rest` that have a detour between them, and no intermediate among the rest.
+fn of_last_path(goes: &str, rest: &[&pb::Node], reported: &[Finding]) -> Vec<Finding> {
+    let detours = reported.iter().filter(|one| one.kind == kind::DETOUR);
+    let detours = Vec::from_iter(detours.filter_map(|one| one.subject.split_once('/')));
+    let remains = |name: &str| rest.iter().any(|node| node.name == name);
+    let is_direct = |via: &pb::Node, to: &str| {
+        via.name != to
+            && !via.cannot_reach.iter().any(|name| name == to)
+            && !detours.contains(&(&via.name, to))
+            && !detours.contains(&(to, &via.name))
+    };
+    let cut = detours.iter().filter(|(from, to)| {
+        remains(from)
+            && remains(to)
+            && !rest
+                .iter()
+                .any(|via| is_direct(via, from) && is_direct(via, to))
+    });
+    cut.map(|(from, to)| {
+        Finding::problem(
+            kind::LINK,
+            &format!("{from}/{to}"),
+            format!("node {from} would not reach {to} without {goes}"),
+            CHECK_NETWORK,
+        )
+    })
+    .collect()
+}
+
+/// Reports a node that has no quorum in a group, although others have one.
+fn cut_off(node: &str, group: &pb::Group) -> Finding {
+    let what = format!(
+        "{node} can't reach the leader of group {}, which has a quorum",
+        group.name
+    );
+    Finding::problem(kind::CUT_OFF, &group.name, what, CHECK_NETWORK).affecting_calls()
+}
+
+/// Reports a group that is too small to keep its quorum once this node stops.
+fn of_last_vote(group: &pb::Group, goes: &str) -> Option<Finding> {
+    let votes = group.connected && group.voters.iter().any(|voter| voter == goes);
+    (votes && group.voters.len() < TOLERANT_VOTERS_MIN).then(|| {
+        Finding::problem(kind::TOLERANCE, &group.name, format!("group {} would lose its quorum without {goes}", group.name),
+            format!(
+                "only {} can vote in it: add a node, or make it tolerate a region failure (`pontoon region survive --help`)",
+                group.voters.join(", ")
+            ),
+        )
+    })
+}
+
+/// Reports that no node would accept clients, because the others are drained.
+fn of_last_server<'a>(
+    goes: &pb::Node,
+    mut others: impl Iterator<Item = &'a pb::Node> + Clone,
+) -> Option<Finding> {
+    let mut drained = others.clone().filter(|node| is_drained(node));
+    let drained = drained.next().filter(|_| goes.ready)?;
+    (!others.any(|node| node.ready)).then(|| {
+        Finding::problem(
+            kind::TOLERANCE,
+            &goes.name,
+            "no other node accepts clients".to_owned(),
+            format!(
+                "`pontoon node undrain {}` returns one to service",
+                drained.name
+            ),
+        )
+    })
+}

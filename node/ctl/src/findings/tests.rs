@@ -1,0 +1,310 @@
+//! Tests of the findings and their headline.
+
+use super::*;
+
+fn node(name: &str, reachable: bool, standing: &str) -> pb::Node {
+    pb::Node {
+        name: name.to_owned(),
+        reachable,
+        standing: standing.to_owned(),
+        ..pb::Node::default()
+    }
+}
+
+fn group(voters: usize, failure_tolerance: i32) -> pb::Group {
+    pb::Group {
+        name: "us-east".to_owned(),
+        leader: "a".to_owned(),
+        connected: failure_tolerance >= 0,
+        voters: vec!["a".to_owned(); voters],
+        failure_tolerance,
+        ..pb::Group::default()
+    }
+}
+
+#[test]
+fn a_node_error_is_reported_with_its_cause() {
+    let mut node = node("a", true, "member");
+    node.trouble = "its certificate expired on 2026-12-20".to_owned();
+    let problem = of_node(node);
+    assert_eq!(problem.what, "node a reports an error");
+    assert!(
+        problem
+            .cure
+            .starts_with("its certificate expired on 2026-12-20")
+    );
+}
+
+#[test]
+fn unreachable_nodes_share_one_remedy() {
+    let problems = ["refused", "timed out", ""].map(|why| {
+        let mut node = node("a", false, "member");
+        node.trouble = why.to_owned();
+        of_node(node)
+    });
+    assert_eq!(problems[0].why, "refused");
+    assert!(problems.iter().all(|one| one.cure == problems[0].cure));
+}
+
+fn whats(seen: &Seen, without: Option<&str>) -> Vec<String> {
+    let problems = seen
+        .findings(without)
+        .into_iter()
+        .filter(|one| one.severity == Severity::Problem);
+    problems.map(|problem| problem.what).collect()
+}
+
+#[test]
+fn fault_tolerance_is_required_only_from_three_voters() {
+    let mut seen = Seen {
+        nodes: vec![node("a", true, "member"), node("b", true, "removed")],
+        groups: vec![group(3, 1), group(1, 0)],
+        ..Seen::default()
+    };
+    assert_eq!(whats(&seen, None), [""; 0]);
+    seen.groups.push(group(3, 0));
+    assert_eq!(
+        whats(&seen, None),
+        ["group us-east has no fault tolerance left"]
+    );
+    seen.groups = vec![group(3, -1)];
+    assert_eq!(whats(&seen, None), ["group us-east has no quorum"]);
+}
+
+#[test]
+fn o_wrn_2_a_node_without_contact_is_not_a_group_without_quorum() {
+    let mut seen = Seen {
+        nodes: vec![
+            node("a", true, "member"),
+            node("b", true, "member"),
+            node("c", true, "member"),
+        ],
+        groups: vec![group(3, -1)],
+        ..Seen::default()
+    };
+    seen.groups[0]
+        .disconnected_at
+        .insert("b".to_owned(), String::new());
+    assert_eq!(whats(&seen, None), ["group us-east has no quorum"]);
+
+    seen.groups[0].connected_at.push("c".to_owned());
+    seen.nodes[1].cannot_reach.push("c".to_owned());
+    let expected = [
+        "the queried node can't reach the leader of group us-east, which has a quorum",
+        "node b can't reach the leader of group us-east, which has a quorum",
+        "node b can't reach c",
+    ];
+    assert_eq!(whats(&seen, None), expected);
+    assert!(
+        seen.findings(None)
+            .iter()
+            .all(|problem| !problem.cure.contains("recover"))
+    );
+    assert_eq!(whats(&seen, Some("b"))[..1], expected[..1]);
+}
+
+#[test]
+fn a_failed_node_can_be_stopped_if_the_others_are_healthy() {
+    let mut seen = Seen {
+        nodes: vec![node("a", true, "member"), node("b", false, "member")],
+        groups: vec![group(3, 0)],
+        ..Seen::default()
+    };
+    assert_eq!(whats(&seen, Some("b")), [""; 0]);
+    let both = [
+        "node b is not reachable",
+        "group us-east has no fault tolerance left",
+    ];
+    assert_eq!(whats(&seen, Some("a")), both);
+    seen.nodes[1].standing = "dead".to_owned();
+    assert_eq!(whats(&seen, None)[0], "node b is dead");
+    seen.nodes[0].stage = "serving".to_owned();
+    assert_eq!(whats(&seen, None)[0], "node a is not ready");
+    seen.nodes[0].ready = true;
+    assert_eq!(whats(&seen, None)[0], "node b is dead");
+}
+
+#[test]
+fn the_last_serving_or_voting_node_cannot_be_stopped() {
+    let serves = |name: &str, stage: &str| pb::Node {
+        stage: stage.to_owned(),
+        ready: stage == "serving",
+        ..node(name, true, "member")
+    };
+    let mut seen = Seen {
+        nodes: vec![serves("a", "serving"), serves("b", "drained")],
+        ..Seen::default()
+    };
+    assert_eq!(whats(&seen, None), [""; 0]);
+    assert_eq!(whats(&seen, Some("b")), [""; 0]);
+    assert_eq!(whats(&seen, Some("a")), ["no other node accepts clients"]);
+    seen.nodes[1] = serves("b", "serving");
+    assert_eq!(whats(&seen, Some("a")), [""; 0]);
+    seen.groups = vec![group(1, 0)];
+    assert_eq!(whats(&seen, Some("b")), [""; 0]);
+    assert_eq!(
+        whats(&seen, Some("a")),
+        ["group us-east would lose its quorum without a"]
+    );
+    // A single node is exempt.
+    seen.nodes.truncate(1);
+    assert_eq!(whats(&seen, Some("a")), [""; 0]);
+}
+
+#[test]
+fn a_ready_worker_needs_two_nodes_if_two_are_reachable() {
+    let worker = pb::Worker {
+        id: "w".to_owned(),
+        state: "ready".to_owned(),
+        attached_at: vec!["a".to_owned()],
+        ..pb::Worker::default()
+    };
+    let mut seen = Seen {
+        nodes: vec![node("a", true, "member")],
+        workers: vec![worker],
+        ..Seen::default()
+    };
+    assert_eq!(whats(&seen, None), [""; 0]);
+    seen.nodes.push(node("b", true, "member"));
+    assert_eq!(whats(&seen, None), ["worker w is attached to 1 of 2 nodes"]);
+}
+
+fn of_node(node: pb::Node) -> Finding {
+    let seen = Seen {
+        nodes: vec![node],
+        ..Seen::default()
+    };
+    seen.findings(None).remove(0)
+}
+
+fn members(names: &[&str]) -> Seen {
+    let mut seen = Seen {
+        nodes: names
+            .iter()
+            .map(|name| node(name, true, "member"))
+            .collect(),
+        ..Seen::default()
+    };
+    seen.cluster.autopilot = true;
+    seen.cluster.answered_by = "a".to_owned();
+    seen
+}
+
+/// A warning as a node of 0.5.0 sends it.
+fn old_warning(what: &str) -> pb::Warning {
+    pb::Warning {
+        what: what.to_owned(),
+        affects_calls: what.starts_with("function"),
+        ..pb::Warning::default()
+    }
+}
+
+#[test]
+fn o_wrn_3_last_intermediate_cannot_be_stopped() {
+    let mut seen = members(&["a", "b", "c"]);
+    seen.cluster.warnings = vec![old_warning("node a reaches b only through c: timeout")];
+    assert_eq!(
+        whats(&seen, Some("c")),
+        ["node a would not reach b without c"]
+    );
+    assert_eq!(whats(&seen, Some("a")), [""; 0]);
+    seen.nodes.push(node("d", true, "member"));
+    assert_eq!(whats(&seen, Some("c")), [""; 0]);
+    seen.cluster
+        .warnings
+        .push(old_warning("node b reaches d only through c: timeout"));
+    assert_eq!(whats(&seen, Some("c")).len(), 2);
+}
+
+#[test]
+fn o_wrn_3_full_disk_comes_first_and_its_only_copy_is_kept() {
+    let mut seen = members(&["a"]);
+    seen.nodes[0].trouble =
+        "it can no longer write to its data directory: No space left".to_owned();
+    seen.groups = vec![pb::Group {
+        failed: "cannot write".to_owned(),
+        ..group(1, -1)
+    }];
+    seen.cluster.warnings = vec![old_warning(
+        "function f has failed calls: 0 calls wait, 9 failed in 5 min",
+    )];
+    let findings = seen.findings(None);
+    let kinds = Vec::from_iter(findings.iter().map(|one| (&*one.kind, &*one.subject)));
+    assert_eq!(
+        kinds,
+        [("storage", "a"), ("storage", "a"), ("failed_calls", "f")]
+    );
+    let advises_emptying = |seen: &Seen| {
+        seen.findings(None)
+            .iter()
+            .any(|one| one.cure.contains("empty"))
+    };
+    assert!(!advises_emptying(&seen));
+    seen.groups[0].connected_at.push("b".to_owned());
+    assert!(advises_emptying(&seen));
+    seen.groups.push(group(1, 0));
+    assert!(
+        !advises_emptying(&seen),
+        "the other group has no second copy"
+    );
+}
+
+#[test]
+fn o_wrn_3_headline_is_bad_only_while_calls_fail() {
+    type Change = fn(&mut Seen);
+    fn warn(seen: &mut Seen, kind: &str) {
+        seen.cluster.warnings.push(pb::Warning {
+            kind: kind.to_owned(),
+            subject: "f".to_owned(),
+            ..old_warning("function")
+        });
+    }
+    let cases: [(Change, &str, &str); 8] = [
+        (|_| {}, "good", "No worker is ready, and no call waits"),
+        (|seen| seen.nodes.truncate(2), "good", "No worker"),
+        (
+            |seen| seen.nodes[1].reachable = false,
+            "warn",
+            "The cluster needs",
+        ),
+        (
+            |seen| warn(seen, kind::EARLIER_FAILURES),
+            "warn",
+            "The cluster needs",
+        ),
+        (
+            |seen| warn(seen, kind::FAILED_CALLS),
+            "bad",
+            "Calls to f are failing",
+        ),
+        (
+            |seen| warn(seen, kind::NO_WORKER),
+            "bad",
+            "Calls to f are not being served",
+        ),
+        (
+            |seen| seen.groups.push(group(3, -1)),
+            "bad",
+            "No quorum in us-east",
+        ),
+        (
+            |seen| {
+                seen.groups.push(pb::Group {
+                    name: "catalog".to_owned(),
+                    ..group(3, -1)
+                })
+            },
+            "warn",
+            "The cluster needs",
+        ),
+    ];
+    for (change, level, text) in cases {
+        let mut seen = members(&["a", "b", "c"]);
+        change(&mut seen);
+        let verdict = Verdict::of(&seen, &seen.findings(None));
+        assert!(
+            verdict.level == level && verdict.text.starts_with(text),
+            "{verdict:?}"
+        );
+    }
+}
