@@ -2,6 +2,7 @@
 //! of the catalog, or a `restore` of disks from earlier copies.
 
 mod damage;
+mod findings;
 mod lasting;
 mod restore;
 
@@ -13,6 +14,9 @@ use tokio::time::timeout;
 
 /// The share of the ordinary seeds that run this scenario instead.
 const PERCENT: usize = 15;
+
+/// The share of the runs with a lasting loss that end with a check of the `findings`.
+const FINDINGS_PERCENT: usize = 50;
 
 const LAYOUTS: [(usize, &[(&str, &str)]); 4] = [
     (3, &[("n1", "a")]),
@@ -87,7 +91,12 @@ pub(super) async fn check(world: &World) {
     match scenario.random.below(4) {
         0 => Box::pin(damage::check(&scenario)).await,
         1 => Box::pin(restore::check(&scenario)).await,
-        _ => Box::pin(lasting::check(&mut scenario)).await,
+        _ => {
+            Box::pin(lasting::check(&mut scenario)).await;
+            if !world.has_failed() && scenario.random.percent(FINDINGS_PERCENT) {
+                Box::pin(findings::check(&scenario)).await;
+            }
+        }
     }
 }
 

@@ -1,0 +1,191 @@
+//! Compares the cluster's findings with the clients' records during one lasting fault, and afterwards (O-WRN-3). An operator then
+//! stops a node if `cluster health --without` approves.
+
+use super::{Scenario, TIMEOUT};
+use pontoon_sim::{Condition, Node, secs};
+use serde_json::Value;
+use std::time::Duration;
+use tokio::time::timeout;
+
+const FAULT_LASTS: Duration = secs(60);
+
+/// Longer than the window of failed calls.
+const CALM_FOR: Duration = secs(370);
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    FailingWorker,
+    FullDisk,
+    HungDisk,
+    LostNode,
+    CutLink,
+}
+
+pub(super) async fn check(scenario: &Scenario<'_>) {
+    let Scenario { world, nodes, .. } = scenario;
+    let subjects = inject(scenario);
+    let began = world.now();
+    let mut failing = Vec::new();
+    while world.now() < began + FAULT_LASTS {
+        world.sim.advance(secs(5)).await;
+        failing.clear();
+        for node in scenario.cluster.running() {
+            if !scenario.serves(&node, &scenario.stateless).await
+                || scenario.open(&node).await.is_err()
+            {
+                failing.push(node);
+            }
+        }
+    }
+    for node in &failing {
+        world.count("findings during failures");
+        let (_, health) = health(node, &[]).await;
+        let is_named = |one: &Value| {
+            let mut names = one["subject"].as_str().unwrap_or_default().split('/');
+            names.any(|name| subjects.iter().any(|subject| name.starts_with(subject)))
+        };
+        if health["verdict"]["level"] == "good" || !findings(&health).any(is_named) {
+            world.fail(
+                "findings",
+                format_args!(
+                    "calls fail at {}, and its health does not name {subjects:?}: {health}",
+                    node.name
+                ),
+            );
+        }
+    }
+    if nodes.len() > 1 {
+        stop_if_approved(scenario).await;
+    }
+
+    world.trace("the fault is healed");
+    world.sim.network().heal();
+    scenario
+        .sidecars
+        .iter()
+        .for_each(|one| one.worker.set_condition(Condition::Good));
+    for node in nodes {
+        node.disk().limit(None);
+        node.disk().slow(Duration::ZERO);
+    }
+    // A hung write completes only now.
+    world.sim.advance(2 * FAULT_LASTS).await;
+    scenario.expect_recovery().await;
+    for node in nodes {
+        scenario.serves(node, &scenario.stateless).await;
+    }
+    world.sim.advance(CALM_FOR).await;
+    let (_, health) = health(&nodes[0], &[]).await;
+    let is_of_layout = |one: &Value| {
+        one["severity"] == "warning" && (one["kind"] == "setting" || one["kind"] == "tolerance")
+    };
+    if health["verdict"]["level"] != "good" || !findings(&health).all(is_of_layout) {
+        world.fail(
+            "calm",
+            format_args!("a calm cluster has findings: {health}"),
+        );
+    }
+}
+
+/// Begins a fault, and returns the starts of the names that a finding may have for it.
+fn inject(scenario: &Scenario<'_>) -> Vec<String> {
+    let Scenario {
+        world,
+        random,
+        nodes,
+        ..
+    } = scenario;
+    let several = usize::from(nodes.len() > 1);
+    let fault = random.weighted(&[
+        (1, Fault::FailingWorker),
+        (1, Fault::FullDisk),
+        (1, Fault::HungDisk),
+        (several, Fault::LostNode),
+        (2 * several, Fault::CutLink),
+    ]);
+    let index = random.below(nodes.len());
+    let node = &nodes[index];
+    world.trace(format_args!("{fault:?}, at {}", node.name));
+    match fault {
+        Fault::FailingWorker => {
+            scenario
+                .sidecars
+                .iter()
+                .for_each(|one| one.worker.set_condition(Condition::Failing));
+            return vec!["single".to_owned()];
+        }
+        Fault::FullDisk => node.disk().limit(Some(0)),
+        Fault::HungDisk => node.disk().slow(3 * FAULT_LASTS),
+        Fault::LostNode => drop(node.power_off()),
+        Fault::CutLink => {
+            let other = &nodes[(index + 1) % nodes.len()];
+            world.sim.network().partition(&[node.ip()], &[other.ip()]);
+            return vec![node.name.clone(), other.name.clone()];
+        }
+    }
+    vec![node.name.clone()]
+}
+
+/// Asks about each node, and stops the first that may. No group may lose its quorum by that.
+async fn stop_if_approved(scenario: &Scenario<'_>) {
+    let world = scenario.world;
+    let running = scenario.cluster.running();
+    let before = quorums(&running);
+    for node in &running {
+        let asked = scenario.random.pick(&running);
+        if !health(asked, &["--without", &node.name]).await.0 {
+            world.count("stops that health has rejected");
+            continue;
+        }
+        world.trace(format_args!(
+            "{} approves the stop of {}",
+            asked.name, node.name
+        ));
+        world.count("stops that health has approved");
+        node.kill();
+        let keeps_quorums = async || match quorums(&scenario.cluster.running()) {
+            after if after < before => Err(format!(
+                "the approved stop of {} leaves {after} of {before} groups a quorum",
+                node.name
+            )),
+            _ => Ok(()),
+        };
+        world.sim.advance(secs(15)).await;
+        return scenario.expect("advice", secs(15), keeps_quorums).await;
+    }
+}
+
+/// The number of groups that have a quorum at one of these nodes.
+fn quorums(nodes: &[Node]) -> usize {
+    let mut connected = std::collections::BTreeSet::new();
+    for groups in nodes.iter().filter_map(Node::groups) {
+        connected.extend(groups.catalog().connected().then_some(None));
+        connected.extend(
+            groups
+                .regions()
+                .into_iter()
+                .filter(|(_, group)| group.connected())
+                .map(|(region, _)| Some(region)),
+        );
+    }
+    connected.len()
+}
+
+/// Whether `cluster health` succeeds, and its JSON.
+async fn health(node: &Node, flags: &[&str]) -> (bool, Value) {
+    let arguments = [&["cluster", "health", "-o", "json"], flags].concat();
+    let (is_ok, text) = match timeout(TIMEOUT, node.command(&arguments)).await {
+        Ok(Ok(text)) => (true, text),
+        Ok(Err(error)) => (false, error.answer),
+        Err(_) => (false, String::new()),
+    };
+    (is_ok, serde_json::from_str(&text).unwrap_or_default())
+}
+
+/// The problems and the warnings.
+fn findings(health: &Value) -> impl Iterator<Item = &Value> {
+    ["problems", "warnings"]
+        .into_iter()
+        .filter_map(|key| health[key].as_array())
+        .flatten()
+}
