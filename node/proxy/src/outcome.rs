@@ -5,7 +5,7 @@
 use crate::llm::events::ErrorEvent;
 use h2::Reason;
 use http::StatusCode;
-use pontoon_proto::fault::Fault;
+use pontoon_proto::fault::{Blame, Fault};
 use std::fmt;
 use std::time::Duration;
 
@@ -114,7 +114,7 @@ impl Outcome {
             Ending::LeftEarly => Self::Cancelled,
             Ending::Fault(fault) => match fault.row().http_status {
                 429 => Self::Limited,
-                500.. => Self::Unavailable,
+                500.. if fault.row().blame != Blame::Client => Self::Unavailable,
                 _ => Self::ClientError,
             },
             Ending::Carried(end) => Self::of_attempt(end, facts),

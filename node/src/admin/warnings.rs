@@ -325,6 +325,7 @@ fn of_calls(name: &str, model: Option<&str>, status: &FunctionStatus) -> Option<
         ),
         cure: cure.to_owned(),
         kind: match () {
+            () if status.waiting == 0 && status.has_recovered => kind::EARLIER_FAILURES,
             () if status.is_down() => kind::NO_WORKER,
             () if status.is_failing() => status.kind_of_failures(),
             () => kind::WAITING_CALLS,

@@ -116,7 +116,14 @@ impl Seen {
             if !error.is_empty() {
                 problems.push(failed(node, &place, error));
             } else if group.connected || !group.connected_at.is_empty() {
-                problems.push(cut_off(&place, group));
+                let has_clients = !self
+                    .nodes
+                    .iter()
+                    .any(|one| one.name == *node && is_drained(one));
+                problems.push(Finding {
+                    affects_calls: has_clients,
+                    ..cut_off(&place, group)
+                });
             }
         }
         problems

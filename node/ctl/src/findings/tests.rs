@@ -90,9 +90,9 @@ fn o_wrn_2_a_node_without_contact_is_not_a_group_without_quorum() {
     seen.groups[0].connected_at.push("c".to_owned());
     seen.nodes[1].cannot_reach.push("c".to_owned());
     let expected = [
+        "node b can't reach c",
         "the queried node can't reach the leader of group us-east, which has a quorum",
         "node b can't reach the leader of group us-east, which has a quorum",
-        "node b can't reach c",
     ];
     assert_eq!(whats(&seen, None), expected);
     assert!(
@@ -100,7 +100,7 @@ fn o_wrn_2_a_node_without_contact_is_not_a_group_without_quorum() {
             .iter()
             .all(|problem| !problem.cure.contains("recover"))
     );
-    assert_eq!(whats(&seen, Some("b"))[..1], expected[..1]);
+    assert_eq!(whats(&seen, Some("b"))[..1], expected[1..2]);
 }
 
 #[test]
@@ -259,7 +259,27 @@ fn o_wrn_3_headline_is_bad_only_while_calls_fail() {
             ..old_warning("function")
         });
     }
-    let cases: [(Change, &str, &str); 8] = [
+    let cases: [(Change, &str, &str); 10] = [
+        (
+            |seen| {
+                seen.groups.push(pb::Group {
+                    failed: "full".to_owned(),
+                    ..group(1, -1)
+                })
+            },
+            "bad",
+            "No quorum in us-east",
+        ),
+        (
+            |seen| {
+                seen.cluster.warnings.push(pb::Warning {
+                    is_problem: true,
+                    ..old_warning("expired")
+                })
+            },
+            "bad",
+            "Clients reject",
+        ),
         (|_| {}, "good", "No worker is ready, and no call waits"),
         (|seen| seen.nodes.truncate(2), "good", "No worker"),
         (

@@ -2,6 +2,7 @@
 
 use super::{Finding, Seen, Severity, is_ready, kind};
 use serde::Serialize;
+use std::collections::BTreeSet;
 
 /// The headline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -15,21 +16,23 @@ pub struct Verdict {
 impl Verdict {
     /// The headline of `findings`, which are those of `seen`.
     pub fn of(seen: &Seen, findings: &[Finding]) -> Self {
-        // Up to three subjects. Calls need no quorum of the catalog.
         let subjects = |kind: &str| {
-            let of_kind = findings.iter().filter(|one| {
-                one.kind == kind && !(one.subject == "catalog" && one.severity == Severity::Problem)
-            });
-            let mut names = Vec::from_iter(of_kind.map(|one| one.subject.as_str()));
-            names.sort_unstable();
-            names.dedup();
-            match names.split_at_checked(3) {
-                Some((first, rest)) if !rest.is_empty() => {
-                    Some(format!("{} and {} more", first.join(", "), rest.len()))
-                }
-                _ => Some(names.join(", ")).filter(|names| !names.is_empty()),
-            }
+            let of_kind = findings
+                .iter()
+                .filter(|one| one.kind == kind && one.affects_calls);
+            listed(
+                of_kind
+                    .filter(|one| kind != kind::CUT_OFF || one.subject != "catalog")
+                    .map(|one| &*one.subject),
+            )
         };
+        // Calls need no quorum of the catalog.
+        let regions = seen.groups.iter().filter(|group| group.name != "catalog");
+        let without_quorum =
+            regions.filter(|group| !group.connected && group.connected_at.is_empty());
+        let mut reachable = seen.nodes.iter().filter(|node| node.reachable).peekable();
+        let is_unready = reachable.peek().is_some()
+            && reachable.all(|node| node.stage == "serving" && !node.ready);
         let needs_attention = findings.iter().any(|one| {
             one.severity == Severity::Problem
                 || one.affects_calls
@@ -37,7 +40,7 @@ impl Verdict {
         });
         let has_workers = seen.workers.iter().any(is_ready);
         let (level, text) = match () {
-            () if let Some(names) = subjects(kind::QUORUM) => (
+            () if let Some(names) = listed(without_quorum.map(|group| &*group.name)) => (
                 "bad",
                 format!("No quorum in {names}: new sessions fail there"),
             ),
@@ -45,6 +48,10 @@ impl Verdict {
                 "bad",
                 format!("A node can't reach the leader of {names}: new sessions fail there"),
             ),
+            () if is_unready => ("bad", "No node is ready for clients".into()),
+            () if seen.cluster.warnings.iter().any(|one| one.is_problem) => {
+                ("bad", "Clients reject an expired certificate".into())
+            }
             () if let Some(names) = subjects(kind::NO_WORKER) => (
                 "bad",
                 format!("Calls to {names} are not being served: no ready worker"),
@@ -66,5 +73,16 @@ impl Verdict {
     /// Whether calls fail now.
     pub fn is_bad(&self) -> bool {
         self.level == "bad"
+    }
+}
+
+/// Up to three names, and the number of the others; `None` if there are none.
+fn listed<'a>(names: impl Iterator<Item = &'a str>) -> Option<String> {
+    let names = Vec::from_iter(BTreeSet::from_iter(names));
+    match names.split_at_checked(3) {
+        Some((first, rest)) if !rest.is_empty() => {
+            Some(format!("{} and {} more", first.join(", "), rest.len()))
+        }
+        _ => (!names.is_empty()).then(|| names.join(", ")),
     }
 }

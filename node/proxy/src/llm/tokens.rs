@@ -338,6 +338,7 @@ mod tests {
                 ("{\"done\":false,\"x\":\"$\"}\n{\"error\":\"$\"}\n", server),
                 ("data: {\"error\": {\"code\": 500, \"message\": \"$\"}}\r\n\r\n: ping\n\ndata: [DONE]\n\n", server),
                 ("event: error\ndata: {\"type\":\"error\",\"error\":{\"message\":\"$\"}}\n\n", server),
+                ("data: {\"x\":\"$\"}\n\nevent: error\ndata: {\"code\":500}\n\n", server),
                 ("data: {}\n\nerror: {\"message\":\"$\"}\n\n", server),
                 ("data: {\"x\":\"$\"}\n\ndata: {\"error\":{\"code\":400}}\n\n", Some(ErrorEvent::OfClient)),
                 ("data: {\"error\":\"$\"}\n\ndata: {\"choices\":[]}\n\n", None),
@@ -366,6 +367,7 @@ mod tests {
                 ),
                 Some(9),
             ),
+            (format!("{start}data: {{\"ty"), None),
             (running.to_owned(), None),
             (format!("{running}data: [DONE]\n\n"), Some(2)),
         ] {

@@ -306,7 +306,7 @@ fn removing_running_nodes_in_sequence_keeps_quorum() {
         let node = cluster.node("us-east-1");
         for name in ["eu-central-1", "us-west-1"] {
             node.admin(&["node", "remove", name, "--force"]).await;
-            await_exit(&sim, &cluster.node(name).process(), 1).await;
+            await_exit(&sim, &cluster.node(name).process(), 0).await;
             let is_without = |group: &Value| group["connected"] == true && !has_member(group, name);
             await_groups(&sim, &node, "it is in no group", is_without).await;
         }

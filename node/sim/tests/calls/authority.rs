@@ -117,7 +117,7 @@ fn token_of_age(hours: u64) -> String {
 async fn await_health(fixture: &Fixture, code: u8, list: Option<&str>) {
     let check = async || {
         let (actual, report) = fixture.health(&[]).await;
-        let has_token = |list: &&str| report[list].to_string().contains("authority");
+        let has_token = |list: &&str| report[list].to_string().contains("token");
         let found = ["problems", "warnings"].into_iter().find(has_token);
         ((actual, found) == (code, list))
             .then_some(())

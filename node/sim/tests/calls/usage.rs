@@ -177,8 +177,12 @@ fn o_use_1_o_use_2_totals_agree_with_random_calls_across_restarts() {
 }
 
 #[test]
-fn o_use_2_slot_time_is_that_of_a_stateless_call_or_of_a_whole_session() {
-    for (policy, seconds) in [("--stateless", 5.0), ("--window=1m", 125.0)] {
+fn o_use_2_slot_time_is_that_of_a_stateless_call_or_of_a_session_that_keeps_its_slot() {
+    for (policy, seconds) in [
+        ("--stateless", 5.0),
+        ("--window=1m", 5.0),
+        ("--protect=5m", 125.0),
+    ] {
         run(async |sim| {
             let fixture = Fixture::start(&sim, &ONE_NODE).await;
             let (function, sidecar) = fixture.serve("app", &[policy]).await;
@@ -218,7 +222,7 @@ fn o_use_2_slot_time_excludes_the_time_in_which_a_session_is_preemptible() {
             );
             let connection = fixture.http(0).await;
             id = connection
-                .post("/", &function.headers(&session), "")
+                .send("POST", pontoon_sim::SUM, &function.headers(&session))
                 .await
                 .id();
             sim.advance(secs(7)).await;
