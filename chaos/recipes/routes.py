@@ -137,6 +137,9 @@ def compare(deployment: Deployment, server: Server, keys: dict[str, str]) -> lis
                 actual = send(proxied, key, method, path, body)
                 if kind == "inference" and row.is_for_owner:
                     is_right = actual.status == 403
+                elif (method, path) == ("POST", DIGEST):
+                    # Only a server's first upload of a file gets 201.
+                    is_right = {actual.status, expected.status} <= {200, 201}
                 else:
                     is_right = actual == expected or path in NODE_RESPONDS and actual.status == expected.status
                 if not is_right:
