@@ -319,6 +319,14 @@ fn c_key_8_inference_allows_the_routes_of_a_guest_on_openai_versions_from_format
                 ],
             )
             .await;
+        let export = fixture.file("catalog.json", "");
+        fixture.nodes[0]
+            .command(&["cluster", "export", &export, "--force"])
+            .await
+            .expect("an export");
+        fixture
+            .admin(&["cluster", "import", &export, "--dry-run"])
+            .await;
         let token = mint(&fixture, &key, "visitor", json!({})).await;
         let connection = fixture.http(0).await;
         for (method, path, of_key, of_token) in [

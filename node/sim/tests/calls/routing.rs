@@ -137,7 +137,7 @@ async fn section(fixture: &Fixture, models: &[&str], workers: usize) -> String {
         let mut line = format!("{request:<74}");
         for headers in &credentials {
             let outcome = outcome(&connection, request, headers, workers).await;
-            write!(line, "{outcome:<14}").unwrap();
+            write!(line, "{outcome:<14}").expect("a string takes any text");
         }
         lines.push(line);
     }

@@ -13,10 +13,10 @@ use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The newest format that this build reads. An export is written in the oldest format that has its settings: 0.2.0 reads 1, 0.3.0
-/// reads 2, and 0.4.0 reads 3.
-const FORMAT: u32 = export_format(REMEMBERED_MODELS_FORMAT);
+/// reads 2, 0.4.0 reads 3, and 0.5.0 reads 4.
+const FORMAT: u32 = export_format(pontoon_proto::format::FORMAT);
 
-/// Each entry format from [`SETTINGS_FORMAT`] to 9 has its export format, with the same settings.
+/// Each entry format from [`SETTINGS_FORMAT`] on has its export format, with the same settings.
 const fn export_format(entry_format: u16) -> u32 {
     (entry_format - SETTINGS_FORMAT) as u32 + 1
 }
