@@ -7,6 +7,7 @@ use bytes::Bytes;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::{Jwk, KeyAlgorithm, PublicKeyUse};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, Header, Validation};
+use pontoon_net::clock;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -46,6 +47,21 @@ struct Key {
 #[derive(Deserialize)]
 struct Expiry {
     exp: f64,
+    nbf: Option<f64>,
+}
+
+impl Expiry {
+    /// Returns when the token expires, if it is valid now.
+    fn check(&self, now: u64) -> Result<u64, Refusal> {
+        let expires = self.exp as u64;
+        if expires.saturating_add(LEEWAY) < now {
+            Err(Refusal::Bad("expired"))
+        } else if self.nbf.is_some_and(|from| from as u64 > now + LEEWAY) {
+            Err(Refusal::Bad("not valid yet"))
+        } else {
+            Ok(expires)
+        }
+    }
 }
 
 /// A JWK Set whose keys are not parsed yet, so that a malformed key doesn't invalidate the others (RFC 7517 5).
@@ -136,14 +152,14 @@ impl KeySet {
         }
         let key = self.find(&header)?;
         let mut validation = Validation::new(algorithm);
-        validation.leeway = LEEWAY;
-        validation.validate_nbf = true;
+        // The library would read the system's clock, also in a simulation.
+        validation.validate_exp = false;
         // Audiences are checked against the catalog's trusts.
         validation.validate_aud = false;
         validation.set_issuer(&[issuer]);
         validation.set_required_spec_claims(&["exp", "iss"]);
         match jsonwebtoken::decode::<Expiry>(token, &key.key, &validation) {
-            Ok(token) => Ok(token.claims.exp as u64),
+            Ok(token) => token.claims.check(clock::unix_seconds()),
             Err(error) => Err(match (error.kind(), &key.id) {
                 // A key without an id may have been replaced by another one.
                 (ErrorKind::InvalidSignature, None) => Refusal::UnknownKey,
@@ -197,8 +213,7 @@ impl Key {
 fn reason(kind: &ErrorKind) -> &'static str {
     match kind {
         ErrorKind::InvalidSignature => "wrong signature",
-        ErrorKind::ExpiredSignature => "expired",
-        ErrorKind::ImmatureSignature => "not valid yet",
+
         ErrorKind::InvalidIssuer => "wrong issuer",
         ErrorKind::MissingRequiredClaim(_) => "exp is missing",
         _ => "malformed",
