@@ -4,7 +4,7 @@ use super::sidecar::{Sidecar, WITHIN, Worker, attached_at, call, settings, start
 use super::{Group, Node, until};
 use crate::tunnel::{CallKind, TunnelError};
 use crate::upstream::TunnelRequest;
-use pontoon_proto::id::RequestId;
+use pontoon_raft::directory::command::{Command, EndReason};
 use std::sync::Arc;
 
 async fn shown(node: &Node, line: &str) {
@@ -53,9 +53,14 @@ async fn h_4_open_on_an_idle_link_is_fenced() {
         .tunnel(&older, TunnelRequest::new(CallKind::Grpc, WITHIN))
         .await;
     let tunnel = tunnel.unwrap();
-    let mut newer = older;
-    newer.id = RequestId::mint(older.region, [1; 16]);
-    newer.binding.index += 1;
+    assert_eq!(call(&tunnel, "old").await.unwrap(), "old");
+    // The node misses this end. The newer session must be real, or the node's periodic check could end it.
+    group.change(Command::End {
+        id: older.id,
+        reason: EndReason::Released,
+    });
+    let newer = group.open(node.at);
+    assert_eq!(newer.binding.slot, older.binding.slot);
     let next = node
         .upstream
         .tunnel(&newer, TunnelRequest::new(CallKind::Grpc, WITHIN))
