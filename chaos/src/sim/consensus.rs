@@ -125,6 +125,11 @@ impl Consensus {
         self.state.lock().changes = Some(BTreeMap::new());
     }
 
+    /// Stops counting them.
+    pub(super) fn allow_leader_changes(&self) {
+        self.state.lock().changes = None;
+    }
+
     /// Resets the count, because a new fault, or a node that starts or exits, may change the leader again.
     pub(super) fn reset_leader_changes(&self) {
         self.state

@@ -89,6 +89,7 @@ pub(super) async fn check_alone(world: &World) {
     }
     cluster.start_all().await;
     check(world, &cluster).await;
+    super::findings::check_if_due(world, &cluster).await;
 }
 
 pub(super) async fn check(world: &World, cluster: &Cluster) {
@@ -96,14 +97,15 @@ pub(super) async fn check(world: &World, cluster: &Cluster) {
     let scenario = Scenario {
         world,
         nodes: cluster.running(),
-        stateful: Function::create(cluster, "kept", &["--slots", "1000", "--window", "5m"]).await,
-        stateless: Function::create(cluster, "single", &["--stateless", "--slots", "8"]).await,
+        stateful: Function::create(cluster, "session", &["--slots", "1000", "--window", "5m"])
+            .await,
+        stateless: Function::create(cluster, "stateless", &["--stateless", "--slots", "8"]).await,
         is_checked: Cell::new(false),
     };
     let mut workers = Vec::new();
     for (name, function) in [
-        ("kept", &scenario.stateful),
-        ("single", &scenario.stateless),
+        ("session", &scenario.stateful),
+        ("stateless", &scenario.stateless),
     ] {
         let region = &random.pick(&scenario.nodes).region;
         workers.push(

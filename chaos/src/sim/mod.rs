@@ -4,7 +4,7 @@
 //! `operator`. `consensus` and `replicas` check the nodes from inside during the run, `liveness` checks the recovery, and
 //! `history` checks what clients and workers have seen. Some runs end with a `pool` of workers under random load, or with `detours`. Runs for
 //! session `names`, for the lifetimes of `sessions` and for `outages` have a cluster of their own. The second
-//! kind ends with graceful `stops` of workers.
+//! kind ends with graceful `stops` of workers. Any run may end with a check of the `findings`, through a `probe`.
 //! `command` runs many seeds, and `coverage` checks that they did enough.
 //! `docs/internals/simulation.md` lists the checks.
 
@@ -16,6 +16,7 @@ mod cuts;
 mod deployment;
 mod detours;
 mod faults;
+mod findings;
 mod hazards;
 mod history;
 mod liveness;
@@ -23,6 +24,7 @@ mod names;
 mod operator;
 mod outages;
 mod pool;
+mod probe;
 mod random;
 mod replicas;
 mod responses;
@@ -126,6 +128,7 @@ fn run(seed: u64, bug: Option<Bug>, verdict: Arc<Mutex<Verdict>>) -> String {
     pontoon_sim::simulate(seed, async |sim| {
         let random = Random::new(seed);
         let run = Run::new(World {
+            seed,
             sim,
             random,
             bug,
@@ -149,6 +152,8 @@ fn run(seed: u64, bug: Option<Bug>, verdict: Arc<Mutex<Verdict>>) -> String {
             let ends = run.replicas.ends(history.sessions.keys().copied());
             history.check(world, &deliveries, &ends, excuses);
         }
+        run.links.consensus.allow_leader_changes();
+        findings::check_if_due(world, &run.cluster).await;
         finish(world)
     })
 }
@@ -161,6 +166,7 @@ fn run_scenario(
 ) -> String {
     pontoon_sim::simulate(seed, async |sim| {
         let world = World {
+            seed,
             sim,
             random: Random::new(seed),
             bug: None,

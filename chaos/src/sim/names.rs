@@ -84,6 +84,7 @@ pub(super) async fn check(world: &World) {
     if let Some(finding) = late_call(&scenario.deliveries(), &scenario.first_responses.borrow()) {
         world.fail("one-name", finding);
     }
+    super::findings::check_if_due(world, &scenario.cluster).await;
 }
 
 impl Scenario<'_> {

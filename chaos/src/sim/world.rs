@@ -11,6 +11,7 @@ use std::time::Duration;
 /// One run. Clones share it.
 #[derive(Clone)]
 pub(super) struct World {
+    pub(super) seed: u64,
     pub(super) sim: Sim,
     pub(super) random: Random,
     pub(super) bug: Option<Bug>,
@@ -61,6 +62,7 @@ impl World {
 pub(super) fn failed_check(test: impl AsyncFnOnce(&World)) -> Option<String> {
     pontoon_sim::simulate(1, async |sim| {
         let world = World {
+            seed: 1,
             sim,
             random: Random::new(1),
             bug: None,

@@ -1,19 +1,19 @@
 //! Damages the end of one node's catalog log. The files must be kept, and the earlier keys must work again: from the other nodes, or
 //! after the recovery that the sole voter asks for (O-DMG-1).
 
-use super::{RECOVERED_WITHIN, Scenario};
+use crate::sim::probe::{Probe, RECOVERED_WITHIN};
 use pontoon_sim::secs;
 
-pub(super) async fn check(scenario: &Scenario<'_>) {
-    let Scenario {
+pub(super) async fn check(probe: &Probe<'_>) {
+    let Probe {
         world,
         random,
         nodes,
         ..
-    } = scenario;
+    } = probe;
     world.count("runs with a damaged catalog");
     let node = random.pick(nodes);
-    scenario.create_keys(node, 8).await;
+    probe.create_keys(node, 8).await;
     world.sim.advance(secs(2)).await;
     let status = node.groups().expect("it runs").catalog().status();
     node.kill();
@@ -58,8 +58,7 @@ pub(super) async fn check(scenario: &Scenario<'_>) {
     }
     let check = async || {
         for node in nodes {
-            if !scenario.serves(node, &scenario.stateless).await
-                || scenario.create_key(node).await.is_none()
+            if !probe.serves(node, &probe.stateless).await || probe.create_key(node).await.is_none()
             {
                 return Err(format!(
                     "{} does not serve the old key, or creates none",
@@ -69,6 +68,6 @@ pub(super) async fn check(scenario: &Scenario<'_>) {
         }
         Ok(())
     };
-    scenario.expect("damage", RECOVERED_WITHIN, check).await;
-    scenario.expect_no_divergence();
+    probe.expect("damage", RECOVERED_WITHIN, check).await;
+    probe.expect_no_divergence();
 }

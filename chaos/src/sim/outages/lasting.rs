@@ -2,7 +2,7 @@
 //! runs must serve stateless calls, unless it has handed over to a quorum (C-ANY-13, O-DSK-1). None may accept a key that it has
 //! rejected (C-KEY-9).
 
-use super::Scenario;
+use crate::sim::probe::Probe;
 use pontoon_sim::{Function, Node, Sidecar, Worker, secs};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,7 +34,7 @@ const STEPS: [(usize, Step); 7] = [
 ];
 
 struct Outage<'a, 'b> {
-    scenario: &'a mut Scenario<'b>,
+    probe: &'a mut Probe<'b>,
     /// The names of the nodes whose disks are unusable.
     broken: BTreeSet<String>,
     unused_keys: Vec<Function>,
@@ -42,14 +42,14 @@ struct Outage<'a, 'b> {
     rejected: Vec<(Node, Function)>,
 }
 
-pub(super) async fn check(scenario: &mut Scenario<'_>) {
-    let world = scenario.world;
+pub(super) async fn check(probe: &mut Probe<'_>) {
+    let world = probe.world;
     world.count("runs with an outage");
-    let unused_keys = scenario.create_keys(&scenario.nodes[0], 3).await;
+    let unused_keys = probe.create_keys(&probe.nodes[0], 3).await;
     world.sim.advance(secs(2)).await;
-    let steps = 3 + scenario.random.below(4);
+    let steps = 3 + probe.random.below(4);
     let mut outage = Outage {
-        scenario,
+        probe,
         broken: BTreeSet::new(),
         unused_keys,
         rejected: Vec::new(),
@@ -63,23 +63,23 @@ pub(super) async fn check(scenario: &mut Scenario<'_>) {
         }
     }
     world.trace("all disks work again");
-    for node in &scenario.nodes {
+    for node in &probe.nodes {
         node.disk().fail(false);
         node.disk().limit(None);
     }
-    scenario.expect_recovery().await;
-    scenario.expect_no_divergence();
+    probe.expect_recovery().await;
+    probe.expect_no_divergence();
 }
 
 impl Outage<'_, '_> {
     async fn step(&mut self) {
-        let scenario = &*self.scenario;
-        let random = &scenario.random;
-        let running = scenario.cluster.running();
+        let probe = &*self.probe;
+        let random = &probe.random;
+        let running = probe.cluster.running();
         let node = random.pick(&running);
         let can_start = !self.broken.contains(&node.name);
         let step = random.weighted(&STEPS);
-        scenario
+        probe
             .world
             .trace(format_args!("{step:?}, at {}", node.name));
         match step {
@@ -92,7 +92,7 @@ impl Outage<'_, '_> {
             Step::RestartSidecar => self.restart_sidecar(false).await,
             Step::ReplaceWorker => self.restart_sidecar(true).await,
             Step::ResetConnections => {
-                let connections = scenario.world.sim.network().connections();
+                let connections = probe.world.sim.network().connections();
                 connections
                     .iter()
                     .filter(|one| one.client().ends_with("-sidecar"))
@@ -108,7 +108,7 @@ impl Outage<'_, '_> {
     }
 
     fn stop(&self, node: &Node) {
-        if self.scenario.random.percent(50) {
+        if self.probe.random.percent(50) {
             node.kill();
         } else {
             node.power_off();
@@ -116,21 +116,21 @@ impl Outage<'_, '_> {
     }
 
     async fn break_disk(&mut self, node: &Node) {
-        if self.scenario.random.percent(50) {
+        if self.probe.random.percent(50) {
             node.disk().fail(true);
         } else {
             node.disk().limit(Some(0));
         }
         self.broken.insert(node.name.clone());
-        self.scenario.world.count("disks that stay unusable");
+        self.probe.world.count("disks that stay unusable");
         // A write makes it notice.
-        self.scenario.open(node).await.ok();
+        self.probe.open(node).await.ok();
     }
 
     async fn restart_sidecar(&mut self, is_new_worker: bool) {
-        let scenario = &mut *self.scenario;
-        let old = scenario.sidecars.last().expect("a sidecar");
-        if scenario.random.percent(50) {
+        let probe = &mut *self.probe;
+        let old = probe.sidecars.last().expect("a sidecar");
+        if probe.random.percent(50) {
             old.process.terminate();
             old.process.exited().await;
         }
@@ -139,14 +139,14 @@ impl Outage<'_, '_> {
         if is_new_worker {
             worker.process().kill();
             worker = Worker::start(
-                &scenario.world.sim,
-                &format!("single-{}", scenario.sidecars.len()),
+                &probe.world.sim,
+                &format!("single-{}", probe.sidecars.len()),
                 "a",
             );
         }
-        scenario.sidecars.push(Sidecar::start_without_on_end(
-            &scenario.cluster,
-            &scenario.stateless,
+        probe.sidecars.push(Sidecar::start_without_on_end(
+            &probe.cluster,
+            &probe.stateless,
             &worker,
             &[],
         ));
@@ -156,10 +156,10 @@ impl Outage<'_, '_> {
         let Some(key) = self.unused_keys.pop() else {
             return;
         };
-        let scenario = &*self.scenario;
-        scenario.admin(at, &["key", "revoke", &key.key_id]).await;
+        let probe = &*self.probe;
+        probe.admin(at, &["key", "revoke", &key.key_id]).await;
         for node in running {
-            if scenario
+            if probe
                 .call(node, &key)
                 .await
                 .is_some_and(|response| response.code == Code::Unauthenticated)
@@ -170,14 +170,14 @@ impl Outage<'_, '_> {
     }
 
     async fn check_nodes(&self) {
-        let scenario = &*self.scenario;
-        let world = scenario.world;
+        let probe = &*self.probe;
+        let world = probe.world;
         let has_noticed = |node: &Node| {
             node.groups()
                 .is_some_and(|groups| groups.storage_failure().is_some())
         };
-        let running = scenario.cluster.running();
-        for node in &scenario.nodes {
+        let running = probe.cluster.running();
+        for node in &probe.nodes {
             if let Some(exit) = node.process().exit().filter(|exit| exit.text != "killed") {
                 world.fail(
                     "exit",
@@ -194,7 +194,7 @@ impl Outage<'_, '_> {
         };
         let mut served = false;
         for node in &running {
-            let response = scenario.call(node, &scenario.stateless).await;
+            let response = probe.call(node, &probe.stateless).await;
             let is_ok = response.as_ref().is_some_and(|response| response.is_ok());
             let may_hand_over = has_noticed(node)
                 && running
@@ -216,7 +216,7 @@ impl Outage<'_, '_> {
             world.fail("stateless", "all nodes have handed over");
         }
         for (node, key) in &self.rejected {
-            if scenario.serves(node, key).await {
+            if probe.serves(node, key).await {
                 world.fail(
                     "revoked",
                     format_args!("{} accepts a key that it has rejected", node.name),

@@ -1,7 +1,7 @@
 //! Restores all nodes from copies of their disks, which may have different ages, while the sidecars keep running. The replicas must
 //! then be equal, or health must name those that differ (O-DIV-1). If the copies have one age, sessions must open soon (K-ATT-5).
 
-use super::Scenario;
+use crate::sim::probe::Probe;
 use pontoon_raft::group::Group;
 use pontoon_raft::machine::Machine;
 use pontoon_sim::{Backup, Node, secs};
@@ -10,16 +10,16 @@ use std::time::Duration;
 const OPENS_WITHIN: Duration = secs(15);
 const REPORTED_WITHIN: Duration = secs(60);
 
-pub(super) async fn check(scenario: &Scenario<'_>) {
-    let Scenario {
+pub(super) async fn check(probe: &Probe<'_>) {
+    let Probe {
         world,
         random,
         nodes,
         ..
-    } = scenario;
+    } = probe;
     world.count("runs with a restore");
     let is_staggered = nodes.len() > 1 && random.percent(70);
-    let keys = scenario.create_keys(&nodes[0], 1).await;
+    let keys = probe.create_keys(&nodes[0], 1).await;
     let mut order = nodes.clone();
     order.rotate_left(if random.percent(70) {
         0
@@ -31,11 +31,11 @@ pub(super) async fn check(scenario: &Scenario<'_>) {
         world.trace(format_args!("{} is copied", node.name));
         backups.push(Backup::of(node));
         if is_staggered {
-            go_on(scenario).await;
+            go_on(probe).await;
         }
     }
     for _ in 0..30 {
-        scenario.open(&nodes[0]).await.ok();
+        probe.open(&nodes[0]).await.ok();
     }
 
     nodes.iter().for_each(Node::kill);
@@ -47,11 +47,11 @@ pub(super) async fn check(scenario: &Scenario<'_>) {
         nodes.iter().for_each(|node| drop(node.start()));
         // Failed opens would move the log past the fences.
         world.sim.advance(OPENS_WITHIN).await;
-        if let Err(why) = scenario.open(&nodes[0]).await {
+        if let Err(why) = probe.open(&nodes[0]).await {
             return world.fail("fences", why);
         }
-        scenario.expect_recovery().await;
-        return scenario.expect_no_divergence();
+        probe.expect_recovery().await;
+        return probe.expect_no_divergence();
     }
     // The node with the newest copy may return only after the others have written past it.
     let (newest, older) = order.split_last().expect("nodes");
@@ -61,20 +61,18 @@ pub(super) async fn check(scenario: &Scenario<'_>) {
         newest.start();
     }
     world.sim.advance(secs(8)).await;
-    scenario
+    probe
         .admin(&order[0], &["key", "revoke", &keys[0].key_id])
         .await;
-    scenario
+    probe
         .create_keys(&order[0], *random.pick(&[0, 2, 40]))
         .await;
     if is_late {
         newest.start();
     }
     world.sim.advance(REPORTED_WITHIN).await;
-    scenario
-        .expect("divergence", secs(5), async || {
-            check_replicas(scenario).await
-        })
+    probe
+        .expect("divergence", secs(5), async || check_replicas(probe).await)
         .await;
     // A node exits if the catalog knows later starts of it (H-38). The quorum may then be lost, which other tests cover.
     let is_old_copy = |node: &Node| {
@@ -85,21 +83,21 @@ pub(super) async fn check(scenario: &Scenario<'_>) {
     if nodes.iter().any(is_old_copy) {
         return world.count("restores after which a node exits");
     }
-    repair(scenario).await;
+    repair(probe).await;
 }
 
 /// Writes to all groups. After one restart, the lost entries have the same terms as those that will replace them, and after more, higher ones.
-async fn go_on(scenario: &Scenario<'_>) {
-    for _ in 0..*scenario.random.pick(&[0, 0, 1, 1, 3]) {
-        scenario.world.trace("all nodes restart");
-        scenario.nodes.iter().for_each(Node::kill);
-        scenario.expect_recovery().await;
+async fn go_on(probe: &Probe<'_>) {
+    for _ in 0..*probe.random.pick(&[0, 0, 1, 1, 3]) {
+        probe.world.trace("all nodes restart");
+        probe.nodes.iter().for_each(Node::kill);
+        probe.expect_recovery().await;
     }
-    for _ in 0..scenario.random.below(6) {
-        scenario.create_key(&scenario.nodes[0]).await;
-        scenario.open(&scenario.nodes[0]).await.ok();
+    for _ in 0..probe.random.below(6) {
+        probe.create_key(&probe.nodes[0]).await;
+        probe.open(&probe.nodes[0]).await.ok();
     }
-    scenario.world.sim.advance(secs(2)).await;
+    probe.world.sim.advance(secs(2)).await;
 }
 
 /// For each group, whether this node leads it, and the hash of its state.
@@ -115,9 +113,9 @@ fn replicas(node: &Node) -> Vec<(bool, [u8; 32])> {
 }
 
 /// Checks the nodes whose state is not their leader's.
-async fn check_replicas(scenario: &Scenario<'_>) -> Result<(), String> {
-    let all: Vec<_> = scenario.nodes.iter().map(replicas).collect();
-    for (node, own) in scenario.nodes.iter().zip(&all) {
+async fn check_replicas(probe: &Probe<'_>) -> Result<(), String> {
+    let all: Vec<_> = probe.nodes.iter().map(replicas).collect();
+    for (node, own) in probe.nodes.iter().zip(&all) {
         let has_other_leader = |(group, (_, hash)): (usize, &(bool, [u8; 32]))| {
             all.iter()
                 .filter_map(|other| other.get(group))
@@ -126,7 +124,7 @@ async fn check_replicas(scenario: &Scenario<'_>) -> Result<(), String> {
         if !own.iter().enumerate().any(has_other_leader) {
             continue;
         }
-        for at in scenario.cluster.running() {
+        for at in probe.cluster.running() {
             let health = at.command(&["cluster", "health"]).await;
             let names_it = |line: &str| {
                 line.contains(&format!("node {}", node.name))
@@ -142,7 +140,7 @@ async fn check_replicas(scenario: &Scenario<'_>) -> Result<(), String> {
                 ));
             }
         }
-        if scenario.serves(node, &scenario.stateless).await {
+        if probe.serves(node, &probe.stateless).await {
             return Err(format!("{} differs, and admits a call", node.name));
         }
     }
@@ -150,8 +148,8 @@ async fn check_replicas(scenario: &Scenario<'_>) -> Result<(), String> {
 }
 
 /// Follows the operating guide for each node that differs.
-async fn repair(scenario: &Scenario<'_>) {
-    for node in &scenario.nodes {
+async fn repair(probe: &Probe<'_>) {
+    for node in &probe.nodes {
         if !node
             .page("/readyz")
             .await
@@ -159,32 +157,32 @@ async fn repair(scenario: &Scenario<'_>) {
         {
             continue;
         }
-        scenario.world.count("replicas that differ");
-        scenario
+        probe.world.count("replicas that differ");
+        probe
             .world
             .trace(format_args!("{} gets an empty data directory", node.name));
         let export = node.directory().join("catalog-differs.json");
         if export.exists() {
-            let leader = scenario.cluster.leader("catalog").await;
+            let leader = probe.cluster.leader("catalog").await;
             if let Err(error) = leader
                 .command(&["cluster", "import", &export.to_string_lossy()])
                 .await
             {
-                return scenario.world.fail("repair", error);
+                return probe.world.fail("repair", error);
             }
         }
         node.kill();
         node.wipe();
         node.start();
-        scenario.world.sim.advance(secs(20)).await;
-        let seed = scenario.cluster.leader("catalog").await;
+        probe.world.sim.advance(secs(20)).await;
+        let seed = probe.cluster.leader("catalog").await;
         let health = seed.command(&["cluster", "health"]).await;
         if health.is_err_and(|error| {
             error
                 .answer
                 .contains(&format!("group {} has no quorum", node.region))
         }) {
-            scenario
+            probe
                 .admin(
                     &seed,
                     &[
@@ -199,5 +197,5 @@ async fn repair(scenario: &Scenario<'_>) {
                 .await;
         }
     }
-    scenario.expect_recovery().await;
+    probe.expect_recovery().await;
 }

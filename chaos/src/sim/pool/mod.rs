@@ -34,7 +34,9 @@ pub(super) async fn check_alone(world: &World) {
         &Cluster::THREE_REGIONS,
     ];
     let layout = world.random.weighted(&[(3, 0), (2, 1), (1, 2)]);
-    check(world, &Cluster::start(&world.sim, layouts[layout]).await).await;
+    let cluster = Cluster::start(&world.sim, layouts[layout]).await;
+    check(world, &cluster).await;
+    super::findings::check_if_due(world, &cluster).await;
 }
 
 pub(super) async fn check(world: &World, cluster: &Cluster) {

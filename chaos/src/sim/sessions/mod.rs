@@ -75,6 +75,7 @@ pub(super) async fn check(world: &World) {
         world.fail(check, finding);
     }
     super::stops::check(world, &cluster).await;
+    super::findings::check_if_due(world, &cluster).await;
 }
 
 async fn create_versions(cluster: &Cluster, plan: &Plan) -> Vec<Function> {

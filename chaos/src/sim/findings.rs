@@ -1,8 +1,9 @@
 //! Compares the cluster's findings with the clients' records during one lasting fault, and afterwards (O-WRN-3). An operator then
-//! stops a node if `cluster health --without` approves.
+//! stops a node if `cluster health --without` approves. Every scenario ends with this check for some of its seeds.
 
-use super::{Scenario, TIMEOUT};
-use pontoon_sim::{Condition, Node, secs};
+use super::probe::{Probe, TIMEOUT};
+use super::world::World;
+use pontoon_sim::{Cluster, Condition, Node, secs};
 use serde_json::Value;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -11,6 +12,10 @@ const FAULT_LASTS: Duration = secs(60);
 
 /// Longer than the window of failed calls.
 const CALM_FOR: Duration = secs(370);
+
+/// The check takes nine simulated minutes, so only every twentieth seed gets it. Short lists of seeds include the first of them.
+const SEED_INTERVAL: u64 = 20;
+const FIRST_SEED: u64 = 3;
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -21,18 +26,24 @@ enum Fault {
     CutLink,
 }
 
-pub(super) async fn check(scenario: &Scenario<'_>) {
-    let Scenario { world, nodes, .. } = scenario;
-    let subjects = inject(scenario);
+/// Runs [`check`] on the cluster that a scenario leaves behind, if the seed is due for it.
+pub(super) async fn check_if_due(world: &World, cluster: &Cluster) {
+    if world.seed % SEED_INTERVAL == FIRST_SEED && !world.has_failed() {
+        let probe = Probe::attach(world, world.random.fork(), cluster.clone()).await;
+        Box::pin(check(&probe)).await;
+    }
+}
+
+pub(super) async fn check(probe: &Probe<'_>) {
+    let Probe { world, nodes, .. } = probe;
+    let subjects = inject(probe);
     let began = world.now();
     let mut failing = Vec::new();
     while world.now() < began + FAULT_LASTS {
         world.sim.advance(secs(5)).await;
         failing.clear();
-        for node in scenario.cluster.running() {
-            if !scenario.serves(&node, &scenario.stateless).await
-                || scenario.open(&node).await.is_err()
-            {
+        for node in probe.cluster.running() {
+            if !probe.serves(&node, &probe.stateless).await || probe.open(&node).await.is_err() {
                 failing.push(node);
             }
         }
@@ -55,12 +66,12 @@ pub(super) async fn check(scenario: &Scenario<'_>) {
         }
     }
     if nodes.len() > 1 {
-        stop_if_approved(scenario).await;
+        stop_if_approved(probe).await;
     }
 
     world.trace("the fault is healed");
     world.sim.network().heal();
-    scenario
+    probe
         .sidecars
         .iter()
         .for_each(|one| one.worker.set_condition(Condition::Good));
@@ -70,9 +81,9 @@ pub(super) async fn check(scenario: &Scenario<'_>) {
     }
     // A hung write completes only now.
     world.sim.advance(2 * FAULT_LASTS).await;
-    scenario.expect_recovery().await;
+    probe.expect_recovery().await;
     for node in nodes {
-        scenario.serves(node, &scenario.stateless).await;
+        probe.serves(node, &probe.stateless).await;
     }
     world.sim.advance(CALM_FOR).await;
     let (_, health) = health(&nodes[0], &[]).await;
@@ -88,13 +99,13 @@ pub(super) async fn check(scenario: &Scenario<'_>) {
 }
 
 /// Begins a fault, and returns the starts of the names that a finding may have for it.
-fn inject(scenario: &Scenario<'_>) -> Vec<String> {
-    let Scenario {
+fn inject(probe: &Probe<'_>) -> Vec<String> {
+    let Probe {
         world,
         random,
         nodes,
         ..
-    } = scenario;
+    } = probe;
     let several = usize::from(nodes.len() > 1);
     let fault = random.weighted(&[
         (1, Fault::FailingWorker),
@@ -108,7 +119,7 @@ fn inject(scenario: &Scenario<'_>) -> Vec<String> {
     world.trace(format_args!("{fault:?}, at {}", node.name));
     match fault {
         Fault::FailingWorker => {
-            scenario
+            probe
                 .sidecars
                 .iter()
                 .for_each(|one| one.worker.set_condition(Condition::Failing));
@@ -127,12 +138,12 @@ fn inject(scenario: &Scenario<'_>) -> Vec<String> {
 }
 
 /// Asks about each node, and stops the first that may. No group may lose its quorum by that.
-async fn stop_if_approved(scenario: &Scenario<'_>) {
-    let world = scenario.world;
-    let running = scenario.cluster.running();
+async fn stop_if_approved(probe: &Probe<'_>) {
+    let world = probe.world;
+    let running = probe.cluster.running();
     let before = quorums(&running);
     for node in &running {
-        let asked = scenario.random.pick(&running);
+        let asked = probe.random.pick(&running);
         if !health(asked, &["--without", &node.name]).await.0 {
             world.count("stops that health has rejected");
             continue;
@@ -143,7 +154,7 @@ async fn stop_if_approved(scenario: &Scenario<'_>) {
         ));
         world.count("stops that health has approved");
         node.kill();
-        let keeps_quorums = async || match quorums(&scenario.cluster.running()) {
+        let keeps_quorums = async || match quorums(&probe.cluster.running()) {
             after if after < before => Err(format!(
                 "the approved stop of {} leaves {after} of {before} groups a quorum",
                 node.name
@@ -151,7 +162,7 @@ async fn stop_if_approved(scenario: &Scenario<'_>) {
             _ => Ok(()),
         };
         world.sim.advance(secs(15)).await;
-        return scenario.expect("advice", secs(15), keeps_quorums).await;
+        return probe.expect("advice", secs(15), keeps_quorums).await;
     }
 }
 
