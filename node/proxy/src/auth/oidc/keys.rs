@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 /// The tolerated clock skew between a provider and a node, in seconds. Machines with NTP differ by less than one.
-pub(super) const LEEWAY: u64 = 30;
+const LEEWAY: u64 = 30;
 
 /// Maximum number of keys in a set. Providers have two to ten.
 const KEYS_MAX: usize = 100;
@@ -50,11 +50,16 @@ struct Expiry {
     nbf: Option<f64>,
 }
 
+/// Whether a token is no longer accepted. Both times are in seconds since 1970.
+pub(super) fn is_expired(expires: u64, now: u64) -> bool {
+    expires.saturating_add(LEEWAY) <= now
+}
+
 impl Expiry {
     /// Returns when the token expires, if it is valid now.
     fn check(&self, now: u64) -> Result<u64, Refusal> {
         let expires = self.exp as u64;
-        if expires.saturating_add(LEEWAY) < now {
+        if is_expired(expires, now) {
             Err(Refusal::Bad("expired"))
         } else if self.nbf.is_some_and(|from| from as u64 > now + LEEWAY) {
             Err(Refusal::Bad("not valid yet"))

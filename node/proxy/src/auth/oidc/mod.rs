@@ -14,7 +14,7 @@ pub(crate) use claims::Claims;
 pub use keys::public_keys;
 
 use super::recent::Recent;
-use keys::{KeySet, LEEWAY, Refusal};
+use keys::{KeySet, Refusal, is_expired};
 use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
@@ -149,7 +149,7 @@ impl Tokens {
             known.map(|known| known.expires)
         };
         match remembered {
-            Some(expires) if expires.saturating_add(LEEWAY) <= clock::unix_seconds() => {
+            Some(expires) if is_expired(expires, clock::unix_seconds()) => {
                 Err(Refusal::Bad("expired"))
             }
             Some(_) => Ok(()),
