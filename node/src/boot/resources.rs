@@ -48,7 +48,7 @@ pub(super) fn watch(config: Arc<Config>, counters: Arc<Counters>) -> watch::Rece
                 rejects.then(|| connection_limit(&config.name)),
             ];
             sender.send_replace(warnings.into_iter().flatten().collect());
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            pontoon_raft::wakes::pause(CHECK_INTERVAL).await;
         }
     });
     receiver
