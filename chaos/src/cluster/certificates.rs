@@ -115,9 +115,13 @@ impl Certificates {
         let mut roots = RootCertStore::empty();
         let authority = CertificateDer::from_pem_slice(self.authority.as_bytes());
         roots.add(authority.map_err(failed)?).map_err(failed)?;
-        Ok(ClientConfig::builder()
-            .with_root_certificates(roots)
-            .with_no_client_auth())
+        Ok(
+            ClientConfig::builder_with_provider(pontoon_net::tls::provider())
+                .with_safe_default_protocol_versions()
+                .map_err(failed)?
+                .with_root_certificates(roots)
+                .with_no_client_auth(),
+        )
     }
 
     /// Makes a new TLS connection to a node, as a sidecar does.

@@ -63,7 +63,7 @@ impl ForwardProxy {
         let not = ["NO_PROXY", "no_proxy"].map(|name| std::env::var(name).ok());
         let not = not.into_iter().flatten().next().unwrap_or_default();
         Ok(Self {
-            matcher: Matcher::builder().all(url).no(not).build(),
+            matcher: Matcher::builder().all(url).no(not).build_lossy(),
             only: true,
         })
     }
@@ -72,7 +72,7 @@ impl ForwardProxy {
     pub fn from_environment() -> Self {
         if pontoon_host::is_simulated() {
             return Self {
-                matcher: Matcher::builder().build(),
+                matcher: Matcher::builder().build_lossy(),
                 only: false,
             };
         }
@@ -235,7 +235,9 @@ mod tests {
         let through = proxy.intercept("node.example:10086").unwrap();
         assert_eq!(through.uri().host(), Some("proxy.example"));
         assert!(through.basic_auth().is_some());
-        let all = Matcher::builder().all("http://proxy.example:3128").build();
+        let all = Matcher::builder()
+            .all("http://proxy.example:3128")
+            .build_lossy();
         let environment = ForwardProxy {
             matcher: all,
             only: false,

@@ -170,6 +170,7 @@ impl Issuer {
         let chain = CertificateDer::pem_file_iter(&files.cert).unwrap();
         let chain = chain.collect::<Result<Vec<_>, _>>().unwrap();
         let key = PrivateKeyDer::from_pem_file(&files.key).unwrap();
+        #[expect(deprecated, reason = "the provider that nodes use")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()

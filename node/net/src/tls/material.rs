@@ -35,7 +35,11 @@ pub(super) struct Material {
 }
 
 /// The only cryptography provider.
-pub(super) fn provider() -> Arc<CryptoProvider> {
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, which security.md states as a limit"
+)]
+pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

@@ -35,6 +35,7 @@ mod verify;
 
 pub use certificate::Certificate;
 pub use files::{Files, Problem};
+pub use material::provider;
 pub use stream::{Caller, Stream};
 
 use crate::clock;
