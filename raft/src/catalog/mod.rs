@@ -49,7 +49,7 @@ pub use allow::{INFERENCE, format_of_rules, rule_covers, validate_rules};
 pub use audit::Audit;
 pub use key_spec::{KeyHash, KeySpec};
 pub use limit::LIMITS_MAX;
-pub use models::{Claim, Model, ModelList, Models, base_name, is_model_name};
+pub use models::{Claim, Model, ModelList, Models, base_name, is_model_name, list_has};
 pub use name_region::NameRegion;
 pub use settings::Settings;
 pub use share::GUESTS_MAX;

@@ -74,6 +74,12 @@ fn find<'a>(list: &'a [Model], name: &str) -> Option<&'a Model> {
     list.get(at.ok()?)
 }
 
+/// Whether a worker with this report has a model. One without a list counts as having all.
+pub fn list_has(list: &ModelList, name: &str) -> bool {
+    list.as_deref()
+        .is_none_or(|list| find(list, name).is_some())
+}
+
 fn size(list: &ModelList) -> usize {
     let models = list.iter().flat_map(|list| list.iter());
     models.map(|model| model.entry.len()).sum()
@@ -142,8 +148,7 @@ impl Models {
 
     /// Whether a worker has a model, or counts as having all; `None` until its first report.
     pub fn worker_has(&self, worker: WorkerId, name: &str) -> Option<bool> {
-        let list = self.list(worker)?.as_deref();
-        Some(list.is_none_or(|list| find(list, name).is_some()))
+        Some(list_has(self.list(worker)?, name))
     }
 
     /// A worker's last report.

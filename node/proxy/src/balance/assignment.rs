@@ -153,7 +153,7 @@ impl Balancer {
             let choice = pool.choice(&need, clock::now());
             let counts = pool.counts();
             let load = u64::from(counts.active) * 1_000 / u64::from(counts.slots.max(1));
-            let has_worker = choice.permitted().next().is_some();
+            let has_worker = !choice.candidates().is_empty();
             (!has_worker, !choice.has_free_slot(), counts.waiting, load)
         };
         request

@@ -6,15 +6,14 @@
 //! this applies among the workers that are [`Eligible`] for the call.
 
 use super::conversations::Conversation;
-use super::rank::{Load, Offer, Order, Rank, Rivals, Tier, rank, score};
+use super::rank::{Load, Offer, Order, Rank, Rivals, rank, score};
 use super::worker::Worker;
 use crate::admission::Eligible;
 use crate::health::{HealthState, HealthStates, Model};
 use crate::tunnel::CallKind;
 use pontoon_proto::id::WorkerId;
-use pontoon_raft::catalog::{Claim, Models};
+use pontoon_raft::catalog::{Claim, Models, list_has};
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -84,22 +83,24 @@ impl Need {
     }
 }
 
-/// The workers that a call may use at one moment.
-#[derive(Clone)]
+/// A worker that may serve a call, regardless of its health.
+pub(super) struct Candidate<'a> {
+    pub(super) id: WorkerId,
+    pub(super) worker: &'a Worker,
+    pub(super) health: HealthState,
+    /// `None` if its slots count as absent.
+    rank: Option<Rank>,
+}
+
+/// The workers that a call may use at one moment, each with its rank.
 pub(super) struct Choice<'a> {
-    workers: &'a Workers,
-    /// The eligible workers, sorted; `None` if all are.
-    among: Option<Rc<[WorkerId]>>,
+    /// In the order of their ids.
+    candidates: Vec<Candidate<'a>>,
+    /// Identifies the set of eligible workers, at which calls take turns.
+    pub(super) set: u64,
     now: Instant,
-    except: Option<WorkerId>,
-    skips_http1: bool,
-    /// `None` if all are trusted.
-    health: Option<Rc<HealthStates>>,
-    rivals: Rivals,
     /// No worker has a free slot. Only computed if some are not trusted.
     is_full: bool,
-    /// There are spares, and a trusted worker that is none may serve the call.
-    delays_spares: bool,
     /// The distance of the best usable worker.
     nearest: Duration,
 }
@@ -113,141 +114,114 @@ impl<'a> Choice<'a> {
         health: impl FnOnce(&dyn Fn() -> Vec<WorkerId>) -> HealthStates,
         now: Instant,
     ) -> Self {
-        let has_http2 = || {
-            workers
-                .values()
-                .any(|worker| worker.known.open && !worker.is_http1)
-        };
-        let mut choice = Self {
-            workers,
-            among: eligible(workers, models, &need.eligible, now),
-            now,
-            except: None,
-            skips_http1: need.kind == CallKind::Grpc && has_http2(),
-            health: None,
-            rivals: Rivals::default(),
-            is_full: false,
-            delays_spares: false,
-            nearest: Duration::ZERO,
-        };
-        let states = health(&|| choice.permitted().map(|(id, _)| id).collect());
-        if !states.is_empty() {
-            choice.health = Some(Rc::new(states));
-            let mut rivals = Rivals::default();
-            for (id, worker) in choice.permitted() {
-                rivals.add(
-                    choice.health(id),
-                    worker.calls() == 0
-                        && worker.has_free_slot(now)
-                        && worker.known.spare_after.is_none(),
-                );
-            }
-            choice.rivals = rivals;
-            let is_full = choice
-                .permitted()
-                .all(|(_, worker)| !worker.has_free_slot(now));
-            choice.is_full = is_full;
+        let mut candidates = Vec::with_capacity(workers.len());
+        let open = workers.iter().filter(|(_, worker)| worker.known.open);
+        candidates.extend(open.map(|(id, worker)| Candidate {
+            id: *id,
+            worker,
+            health: HealthState::Trusted,
+            rank: None,
+        }));
+        let skips_http1 =
+            need.kind == CallKind::Grpc && candidates.iter().any(|one| !one.worker.is_http1);
+        let mut set = 0;
+        if retain_eligible(&mut candidates, models, &need.eligible, now) {
+            set = candidates.iter().fold(1, |hash, one| score(hash, one.id));
         }
+        if skips_http1 {
+            candidates.retain(|one| !one.worker.is_http1);
+        }
+
+        let states = health(&|| candidates.iter().map(|one| one.id).collect());
+        let mut rivals = Rivals::default();
+        for one in candidates.iter_mut().filter(|_| !states.is_empty()) {
+            let worker = one.worker;
+            one.health = states.get(&one.id).copied().unwrap_or_default();
+            rivals.add(
+                one.health,
+                worker.calls() == 0 && worker.has_free_slot(now) && !worker.is_spare(),
+            );
+        }
+        let is_full =
+            !states.is_empty() && candidates.iter().all(|one| !one.worker.has_free_slot(now));
         // The worker at which a call has failed still counts as a rival: its result is better than that of an ejected one.
-        choice.except = need.except;
-        let is_regular = |(id, worker): (WorkerId, &Worker)| {
-            let is_there = worker.is_connected(now) || worker.awaits_first_grant(now);
-            worker.known.spare_after.is_none()
-                && choice.health(id) == HealthState::Trusted
-                && is_there
-        };
-        let has_spares = workers
-            .values()
-            .any(|worker| worker.known.spare_after.is_some());
-        let delays_spares = has_spares && choice.permitted().any(is_regular);
-        choice.delays_spares = delays_spares;
-        let best = choice.usable().map(|(.., rank)| rank).min();
-        choice.nearest = best.map_or(Duration::ZERO, |rank| rank.distance);
-        choice
+        if let Some(failed) = need.except {
+            candidates.retain(|one| one.id != failed);
+        }
+
+        let delays_spares = candidates.iter().any(|one| {
+            !one.worker.is_spare()
+                && one.health == HealthState::Trusted
+                && one.worker.is_present(now)
+        });
+        for one in &mut candidates {
+            let offer = Offer {
+                health: one.health,
+                distance: one.worker.known.away,
+                preempts: false,
+                is_idle: one.worker.calls() == 0,
+                is_spare: delays_spares && one.worker.is_spare(),
+            };
+            one.rank = rank(offer, rivals);
+        }
+        let best = candidates.iter().filter_map(|one| one.rank).min();
+        Self {
+            candidates,
+            set,
+            now,
+            is_full,
+            nearest: best.map_or(Duration::ZERO, |rank| rank.distance),
+        }
     }
 
-    /// Identifies the set of eligible workers, at which calls take turns.
-    pub(super) fn set(&self) -> u64 {
-        let among = self.among.iter().flat_map(|among| among.iter());
-        among.fold(0, |hash, id| score(hash, *id))
+    pub(super) fn candidates(&self) -> &[Candidate<'a>] {
+        &self.candidates
     }
 
-    /// The workers that may serve the call, regardless of their health.
-    pub(super) fn permitted(&self) -> impl Iterator<Item = (WorkerId, &'a Worker)> + Clone {
-        let workers = self.workers.iter().map(|(id, worker)| (*id, worker));
-        workers.filter(|(id, worker)| self.is_permitted(*id, worker))
-    }
-
-    pub(super) fn usable(&self) -> impl Iterator<Item = (WorkerId, &'a Worker, Rank)> + Clone {
-        let workers = self.workers.iter();
-        workers.filter_map(|(id, worker)| Some((*id, worker, self.rank(*id, worker)?)))
-    }
-
-    pub(super) fn health(&self, id: WorkerId) -> HealthState {
-        let state = self.health.as_ref().and_then(|states| states.get(&id));
-        state.copied().unwrap_or_default()
+    pub(super) fn usable(&self) -> impl Iterator<Item = (&Candidate<'a>, Rank)> + Clone {
+        self.candidates
+            .iter()
+            .filter_map(|one| Some((one, one.rank?)))
     }
 
     /// Whether a usable worker other than a spare has a free slot, regardless of which node has its credit.
     pub(super) fn has_free_slot(&self) -> bool {
-        self.usable().any(|(_, worker, rank)| {
-            !rank.is_last_resort && !rank.is_spare && worker.has_free_slot(self.now)
+        self.usable().any(|(one, rank)| {
+            !rank.is_last_resort && !rank.is_spare && one.worker.has_free_slot(self.now)
         })
     }
 
     /// Whether a call that has waited this long may use the free slot of a spare.
     pub(super) fn has_free_spare(&self, need: &Need, waited: Duration) -> bool {
-        self.usable().any(|(_, worker, rank)| {
-            let delay = self.delay_of(worker, rank).limited(need.spare_delay_max);
+        self.usable().any(|(one, rank)| {
+            let delay = self
+                .delay_of(one.worker, rank)
+                .limited(need.spare_delay_max);
             rank.is_spare
                 && !rank.is_last_resort
-                && worker.has_free_slot(self.now)
+                && one.worker.has_free_slot(self.now)
                 && delay <= waited
         })
     }
 
     /// Whether the call's workers are there, and busy rather than failed.
     pub(super) fn is_busy(&self) -> bool {
-        let mut workers = self.permitted();
-        workers.any(|(id, worker)| self.health(id).is_working() && worker.is_connected(self.now))
+        self.candidates
+            .iter()
+            .any(|one| one.health.is_working() && one.worker.is_connected(self.now))
     }
 
-    fn is_permitted(&self, id: WorkerId, worker: &Worker) -> bool {
-        let is_skipped = self.except == Some(id)
-            || (self.among.as_ref()).is_some_and(|among| among.binary_search(&id).is_err())
-            || (self.skips_http1 && worker.is_http1);
-        worker.known.open && !is_skipped
-    }
-
-    fn rank(&self, id: WorkerId, worker: &Worker) -> Option<Rank> {
-        let offer = self.is_permitted(id, worker).then(|| Offer {
-            health: self.health(id),
-            distance: worker.known.away,
-            preempts: false,
-            is_idle: worker.calls() == 0,
-            is_spare: self.delays_spares && worker.known.spare_after.is_some(),
-        });
-        rank(offer?, self.rivals)
-    }
-
-    /// Whether a last choice or a spare must wait, because a better worker has a free slot. A suspect yields only to its own
-    /// region, and to spares without a delay.
+    /// Whether a last choice or a spare must wait, because a better worker has a free slot.
     fn is_passed_over(&self, worker: &Worker, rank: Rank) -> bool {
-        let is_last_choice = rank.tier == Tier::LastChoice;
-        let is_better = |other: &Worker, of_other: Rank| {
-            if of_other.is_last_resort != rank.is_last_resort {
-                rank.is_last_resort
-            } else if of_other.is_spare != rank.is_spare {
-                of_other.tier != Tier::LastChoice && self.delay_of(other, of_other).spare.is_zero()
-            } else {
-                is_last_choice && of_other < rank && other.known.region == worker.known.region
-            }
-        };
-        (is_last_choice || rank.is_spare)
+        rank.may_yield()
             && !self.is_full
-            && self.usable().any(|(_, other, of_other)| {
-                is_better(other, of_other) && other.has_free_slot(self.now)
-            })
+            && self
+                .usable()
+                .any(|(&Candidate { worker: other, .. }, of_other)| {
+                    let is_nearby = other.known.region == worker.known.region;
+                    let is_delayed = !self.delay_of(other, of_other).spare.is_zero();
+                    rank.yields_to(of_other, is_nearby, is_delayed) && other.has_free_slot(self.now)
+                })
     }
 
     fn delay_of(&self, worker: &Worker, rank: Rank) -> Delay {
@@ -261,32 +235,30 @@ impl<'a> Choice<'a> {
         }
     }
 
-    /// The rank of a worker whose credit a call may take, and how long it must have waited for that.
-    fn admit(&self, id: WorkerId, worker: &Worker) -> Option<(Rank, Delay)> {
-        let rank = self.rank(id, worker)?;
-        let is_allowed = !worker.is_shunned(self.now) && !self.is_passed_over(worker, rank);
-        is_allowed.then(|| (rank, self.delay_of(worker, rank)))
+    /// How long a call must have waited to take a credit of this worker; `None` if it may not.
+    pub(super) fn delay(&self, id: WorkerId) -> Option<Delay> {
+        let one = self.find(id)?;
+        let rank = one.rank?;
+        let is_allowed = !one.worker.is_shunned(self.now) && !self.is_passed_over(one.worker, rank);
+        is_allowed.then(|| self.delay_of(one.worker, rank))
     }
 
-    /// How long a call must have waited to take a credit of this worker; `None` if it may not.
-    pub(super) fn delay(&self, id: WorkerId, worker: &Worker) -> Option<Delay> {
-        self.admit(id, worker).map(|(_, delay)| delay)
+    fn find(&self, id: WorkerId) -> Option<&Candidate<'a>> {
+        let at = self.candidates.binary_search_by_key(&id, |one| one.id);
+        self.candidates.get(at.ok()?)
     }
 
     /// The usable workers for which this node has a credit, with their ranks and delays.
-    pub(super) fn with_credit(
-        &self,
-    ) -> impl Iterator<Item = (WorkerId, &'a Worker, (Rank, Delay))> + Clone {
-        let workers = self
-            .workers
-            .iter()
-            .filter(|(_, worker)| worker.has_credit(self.now));
-        workers.filter_map(|(id, worker)| Some((*id, worker, self.admit(*id, worker)?)))
+    pub(super) fn with_credit(&self) -> impl Iterator<Item = (&Candidate<'a>, Rank, Delay)> {
+        let held = self.usable().filter(|(one, rank)| {
+            one.worker.has_credit(self.now) && !self.is_passed_over(one.worker, *rank)
+        });
+        held.map(|(one, rank)| (one, rank, self.delay_of(one.worker, rank)))
     }
 
     /// The worker for a call that has waited this long.
-    pub(super) fn pick(&self, need: &Need, order: Order, waited: Duration) -> Option<Pick> {
-        let load = |id, worker: &Worker| Load {
+    pub(super) fn pick(&self, need: &Need, order: &Order, waited: Duration) -> Option<Pick> {
+        let load = |&Candidate { id, worker, .. }: &Candidate<'_>| Load {
             id,
             calls: worker.calls(),
             slots: worker.known.slots,
@@ -295,55 +267,60 @@ impl<'a> Choice<'a> {
                 .zip(need.preference.model)
                 .is_some_and(|(last, next)| last != next),
         };
-        let allowed = self
-            .with_credit()
-            .filter(|(.., (_, delay))| delay.limited(need.spare_delay_max) <= waited);
-        let best = allowed.clone().map(|(.., (rank, _))| rank).min()?;
-        let held = allowed.filter(|(.., (rank, _))| *rank == best);
-        let id = order.best(held.map(|(id, worker, _)| load(id, worker)))?;
-        // The choice if the credits of these workers were here too.
-        let preferred = |counts: &dyn Fn(&Worker) -> bool| {
-            let free = self.usable().filter(|(other, worker, rank)| {
-                let delay = self.delay_of(worker, *rank).limited(need.spare_delay_max);
-                *other == id
-                    || *rank == best
-                        && delay <= waited
-                        && worker.has_free_slot(self.now)
-                        && counts(worker)
-            });
-            order.best(free.map(|(id, worker, _)| load(id, worker)))
-        };
-        match order {
-            Order::LeastBusy(_) | Order::Busiest => Some(Pick {
-                id,
-                is_forced: false,
-            }),
-            Order::Affinity(_) => (preferred(&|worker| waited < patience(worker))? == id)
-                .then_some(Pick {
-                    id,
-                    is_forced: false,
-                }),
-            Order::Conversation { .. } => {
-                let preferred = preferred(&|_| true)?;
-                let worker = self.workers.get(&preferred)?;
-                // Loading a model takes far longer than moving a credit.
-                let saves_a_swap =
-                    load(id, self.workers.get(&id)?).swaps && !load(preferred, worker).swaps;
-                let waits = (worker.awaits_first_grant(self.now) || saves_a_swap)
-                    && waited < patience(worker);
-                (!waits).then_some(Pick {
-                    id,
-                    is_forced: preferred != id,
-                })
+        let is_due = |delay: Delay| delay.limited(need.spare_delay_max) <= waited;
+        let mut best = None;
+        let mut held = Vec::new();
+        for (one, rank, _) in self.with_credit().filter(|(.., delay)| is_due(*delay)) {
+            if best.is_none_or(|best| rank < best) {
+                best = Some(rank);
+                held.clear();
+                held.reserve(self.candidates.len());
+            }
+            if best == Some(rank) {
+                held.push(load(one));
             }
         }
+        let chosen = order.best(&held)?;
+        let pick = |is_forced| Pick {
+            id: chosen.id,
+            is_forced,
+        };
+        if held.len() == self.candidates.len()
+            || matches!(order, Order::LeastBusy(_) | Order::Busiest)
+        {
+            return Some(pick(false));
+        }
+
+        // The choice if the credits of all free slots were here.
+        let is_affinity = matches!(order, Order::Affinity(_));
+        let free = self
+            .usable()
+            .filter(|&(&Candidate { id, worker, .. }, rank)| {
+                id == chosen.id
+                    || best == Some(rank)
+                        && is_due(self.delay_of(worker, rank))
+                        && worker.has_free_slot(self.now)
+                        && (!is_affinity || waited < patience(worker))
+            });
+        held.clear();
+        held.extend(free.map(|(one, _)| load(one)));
+        let preferred = order.best(&held)?;
+        if is_affinity {
+            return (preferred.id == chosen.id).then(|| pick(false));
+        }
+        let worker = self.find(preferred.id)?.worker;
+        // Loading a model takes far longer than moving a credit.
+        let saves_a_swap = chosen.swaps && !preferred.swaps;
+        let waits =
+            (worker.awaits_first_grant(self.now) || saves_a_swap) && waited < patience(worker);
+        (!waits).then(|| pick(preferred.id != chosen.id))
     }
 
     /// The next time at which a waiting call may use another worker, if nothing else changes.
     pub(super) fn next_change(&self, need: &Need, since: Instant) -> Option<Instant> {
         let is_patient =
             need.preference.affinity.is_some() || need.preference.conversation.is_some();
-        let times = self.usable().flat_map(|(_, worker, rank)| {
+        let times = self.usable().flat_map(|(&Candidate { worker, .. }, rank)| {
             [
                 Some(since + self.delay_of(worker, rank).limited(need.spare_delay_max)),
                 worker.stream.shunned,
@@ -354,46 +331,42 @@ impl<'a> Choice<'a> {
     }
 }
 
-/// The eligible workers. One without a list counts only while no connected worker lists the model, and one that has not reported yet
-/// only for a model that is not known to exist.
-fn eligible(
-    workers: &Workers,
+/// Keeps the eligible workers, and returns false if the call has no such limit. A worker without a list counts only while no connected
+/// worker lists the model, and one that has not reported yet only for a model that is not known to exist.
+fn retain_eligible(
+    candidates: &mut Vec<Candidate<'_>>,
     models: Option<&Models>,
     eligible: &Eligible,
     now: Instant,
-) -> Option<Rc<[WorkerId]>> {
-    match eligible {
-        Eligible::All => None,
-        Eligible::Exactly(id) => Some([*id].into()),
-        Eligible::Only(ids) => {
-            let is_open = |id| workers.get(id).is_some_and(|worker| worker.known.open);
-            ids.iter().any(is_open).then(|| ids[..].into())
+) -> bool {
+    match (eligible, models) {
+        (Eligible::Exactly(id), _) => candidates.retain(|one| one.id == *id),
+        (Eligible::Only(ids), _) if candidates.iter().any(|one| ids.contains(&one.id)) => {
+            candidates.retain(|one| ids.contains(&one.id));
         }
-        Eligible::WithModel(name) => {
-            let models = models?;
-            let with = |has: Option<bool>| -> Rc<[WorkerId]> {
-                let open = workers.iter().filter(|(_, worker)| worker.known.open);
-                let ids = open.map(|(id, _)| *id);
-                ids.filter(|id| models.worker_has(*id, name) == has)
-                    .collect()
-            };
-            let mut listed = with(Some(true));
-            let has_list = |id: &WorkerId| models.list(*id).is_some_and(Option::is_some);
-            let is_there = |id: &WorkerId| {
-                workers[id].is_connected(now) || workers[id].awaits_first_grant(now)
-            };
-            if models.is_incomplete() && listed.iter().any(|id| has_list(id) && is_there(id)) {
-                listed = listed.iter().copied().filter(has_list).collect();
+        (Eligible::WithModel(name), Some(models)) => {
+            candidates.retain(|one| {
+                one.worker
+                    .models
+                    .as_ref()
+                    .is_none_or(|list| list_has(list, name))
+            });
+            let has_list = |one: &Candidate<'_>| matches!(one.worker.models, Some(Some(_)));
+            let has_reported = |one: &Candidate<'_>| one.worker.models.is_some();
+            if candidates
+                .iter()
+                .any(|one| has_list(one) && one.worker.is_present(now))
+            {
+                candidates.retain(has_list);
+            } else if candidates.iter().any(has_reported)
+                || models.claim(name) != Some(Claim::Possible)
+            {
+                candidates.retain(has_reported);
             }
-            Some(
-                if listed.is_empty() && models.claim(name) == Some(Claim::Possible) {
-                    with(None)
-                } else {
-                    listed
-                },
-            )
         }
+        _ => return false,
     }
+    true
 }
 
 fn patience(worker: &Worker) -> Duration {

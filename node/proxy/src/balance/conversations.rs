@@ -1,12 +1,13 @@
-//! Remembers the last worker of each conversation at this node, because that worker has its history in its prompt cache (C-ANY-9).
+//! Remembers which workers have a prompt in their cache, as far as this node knows: the last worker of each conversation (C-ANY-9), and
+//! the workers that have received the start of a long prompt (C-ANY-14).
 
 use super::queue::{User, decrement};
-use super::rank::{Order, mix};
+use super::rank::{Cached, Order, mix};
+use super::recent::Recent;
+use crate::llm::prefix::Prefixes;
 use pontoon_proto::id::WorkerId;
-use std::collections::{BTreeMap, BTreeSet};
-
-/// The number of conversations that are remembered for one version: about 2 MiB.
-const REMEMBERED_MAX: usize = 16_384;
+use std::collections::BTreeMap;
+use uuid::Uuid;
 
 /// A history of this many bytes is worth waiting behind one more call.
 const BYTES_PER_CALL: u32 = 16 << 10;
@@ -20,6 +21,10 @@ pub(crate) struct Conversation {
     pub(super) key: u64,
     /// The number of calls by which its worker may be busier than the least busy one.
     slack: u32,
+    /// The hash of its user and its model.
+    scope: u64,
+    prefixes: Prefixes,
+    is_first_turn: bool,
 }
 
 /// A request that has earlier output of the model.
@@ -31,39 +36,54 @@ pub(crate) struct LaterTurn {
 
 impl Conversation {
     /// `hashes` are those of the model and of the conversation's start.
-    pub(crate) fn new((tenant, owner): User, hashes: [u32; 2], turn: Option<LaterTurn>) -> Self {
+    pub(crate) fn new(
+        (tenant, owner): User,
+        [model, start]: [u32; 2],
+        turn: Option<LaterTurn>,
+        prefixes: Prefixes,
+    ) -> Self {
         let user = tenant.0.as_u128() ^ u128::from_be_bytes(owner.0);
-        let parts = [
-            (user >> 64) as u64,
-            user as u64,
-            hashes[0].into(),
-            hashes[1].into(),
-        ];
+        let parts = [(user >> 64) as u64, user as u64, model.into()];
+        let scope = parts.into_iter().fold(0, |key, part| mix(key ^ part));
         Self {
-            key: parts.into_iter().fold(0, |key, part| mix(key ^ part)),
+            key: mix(scope ^ u64::from(start)),
+            scope,
+            prefixes,
+            is_first_turn: turn.is_none(),
             slack: turn.map_or(0, |turn| {
                 (turn.bytes / BYTES_PER_CALL).clamp(turn.has_cache_key.into(), SLACK_MAX)
             }),
         }
+    }
+
+    /// The size and the key of each prefix, the longest first.
+    fn prefix_keys(self) -> impl Iterator<Item = (u32, u64)> {
+        self.prefixes.longest_first().map(move |(bytes, hash)| {
+            (
+                bytes,
+                mix(self.scope ^ (u64::from(bytes) << 32 | u64::from(hash))),
+            )
+        })
     }
 }
 
 /// The conversations of one version.
 #[derive(Debug, Default)]
 pub(super) struct Conversations {
-    /// The worker of each key, and the number of its last call.
-    workers: BTreeMap<u64, (WorkerId, u64)>,
-    /// The keys by user and by the number of their last call.
-    by_age: BTreeMap<(User, u64), u64>,
-    counts: BTreeMap<User, usize>,
-    by_count: BTreeSet<(usize, User)>,
-    last_call: u64,
+    workers: Recent<u64, WorkerId>,
+    /// The key of each prefix, with each worker that has received it.
+    prefixes: Recent<(u64, WorkerId), ()>,
     /// The number of calls in flight for each key.
     in_flight: BTreeMap<u64, usize>,
 }
 
 impl Conversations {
-    pub(super) fn order(&self, Conversation { key, slack }: Conversation) -> Order {
+    pub(super) fn order(
+        &self,
+        conversation: Conversation,
+        is_open: impl Fn(WorkerId) -> bool,
+    ) -> Order {
+        let Conversation { key, slack, .. } = conversation;
         Order::Conversation {
             key,
             last: self.worker(key),
@@ -73,11 +93,35 @@ impl Conversations {
             } else {
                 slack
             },
+            cached: self
+                .longest_match(conversation, is_open)
+                .unwrap_or_default(),
         }
     }
 
+    /// Later turns follow their conversation instead: agents share long prefixes, but only one worker has the history.
+    fn longest_match(
+        &self,
+        conversation: Conversation,
+        is_open: impl Fn(WorkerId) -> bool,
+    ) -> Option<Cached> {
+        let mut keys = conversation
+            .prefix_keys()
+            .filter(|_| conversation.is_first_turn);
+        keys.find_map(|(bytes, key)| {
+            let all = self
+                .prefixes
+                .keys_in((key, WorkerId(Uuid::nil()))..=(key, WorkerId(Uuid::max())));
+            let workers = Vec::from_iter(all.map(|(_, id)| id).filter(|id| is_open(*id)));
+            (!workers.is_empty()).then(|| Cached {
+                workers,
+                slack: (bytes / BYTES_PER_CALL).min(SLACK_MAX),
+            })
+        })
+    }
+
     pub(super) fn worker(&self, key: u64) -> Option<WorkerId> {
-        self.workers.get(&key).map(|(worker, _)| *worker)
+        self.workers.get(key)
     }
 
     pub(super) fn begin(&mut self, key: u64) {
@@ -88,34 +132,18 @@ impl Conversations {
         decrement(&mut self.in_flight, key);
     }
 
-    /// At the limit, this evicts the oldest entry of the user with the most.
     pub(super) fn remember(&mut self, user: User, key: u64, worker: WorkerId) {
-        self.last_call += 1;
-        let old = self.workers.insert(key, (worker, self.last_call));
-        self.by_age.insert((user, self.last_call), key);
-        if old
-            .and_then(|(_, call)| self.by_age.remove(&(user, call)))
-            .is_none()
-        {
-            self.count(user, 1);
-        }
-        if self.by_age.len() > REMEMBERED_MAX
-            && let Some(&(_, most)) = self.by_count.last()
-            && let Some((&oldest, &key)) = self.by_age.range((most, 0)..).next()
-        {
-            self.by_age.remove(&oldest);
-            self.workers.remove(&key);
-            self.count(most, -1);
-        }
+        self.workers.insert(user, key, worker);
     }
 
-    fn count(&mut self, user: User, change: isize) {
-        let before = self.counts.remove(&user).unwrap_or(0);
-        self.by_count.remove(&(before, user));
-        let after = before.saturating_add_signed(change);
-        if after > 0 {
-            self.counts.insert(user, after);
-            self.by_count.insert((after, user));
+    pub(super) fn remember_prefixes(
+        &mut self,
+        user: User,
+        conversation: Conversation,
+        worker: WorkerId,
+    ) {
+        for (_, key) in conversation.prefix_keys() {
+            self.prefixes.insert(user, (key, worker), ());
         }
     }
 }
@@ -126,27 +154,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn c_any_9_flood_of_one_user_evicts_only_that_users_oldest_conversations() {
-        let worker = WorkerId::from_random([1; 16]);
-        let mut all = Conversations::default();
-        all.remember(user(1, 1), 0, worker);
-        for key in 2..2 * REMEMBERED_MAX as u64 {
-            all.remember(user(1, 2), key, worker);
-            all.remember(user(1, 2), 1, worker);
-        }
-        assert_eq!(
-            [0, 1, 2].map(|key| all.worker(key)),
-            [Some(worker), Some(worker), None]
-        );
-        assert_eq!(
-            [all.workers.len(), all.by_age.len(), all.by_count.len()],
-            [REMEMBERED_MAX, REMEMBERED_MAX, 2]
-        );
-    }
-
-    #[test]
     fn c_any_9_slack_follows_the_size_of_a_later_turn() {
-        let of = |owner, turn| Conversation::new(user(1, owner), [7, 8], turn);
+        let of = |owner, turn| Conversation::new(user(1, owner), [7, 8], turn, Prefixes::default());
         let slack = |kib: u32, has_cache_key| {
             of(
                 1,

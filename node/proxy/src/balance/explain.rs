@@ -76,10 +76,11 @@ impl Balancer {
             let pool = version.lock();
             let choice = pool.choice(&need(request), now);
             let connected = choice
-                .permitted()
-                .filter(|(_, worker)| worker.is_connected(now));
+                .candidates()
+                .iter()
+                .filter(|one| one.worker.is_connected(now));
             workers = connected
-                .map(|(id, worker)| (choice.health(id).is_working(), worker.has_free_slot(now)))
+                .map(|one| (one.health.is_working(), one.worker.has_free_slot(now)))
                 .collect();
             is_limited = pool.shares.room((request.tenant, request.owner)) == 0;
         } else {

@@ -13,6 +13,7 @@ mod explain;
 mod pool;
 pub(crate) mod queue;
 pub(crate) mod rank;
+mod recent;
 mod shares;
 mod unslotted;
 mod version;
@@ -213,7 +214,7 @@ impl Balancer {
         pool.list(&known);
         pool.packs = catalog.packs(version.id);
         pool.shares.limit = catalog.per_user(version.id);
-        pool.models = catalog.models(version.id).cloned();
+        pool.set_models(catalog.models(version.id).cloned());
         pool.ejects = catalog.ejects(version.id);
         let exchange = |user, waits_since| {
             version

@@ -6,7 +6,7 @@
 use super::choice::{Choice, Need, Pick, Preference, Workers};
 use super::conversations::Conversations;
 use super::queue::{Place, Queue, User};
-use super::rank::{Order, Rank, score};
+use super::rank::{Order, score};
 use super::shares::{Elsewhere, Shares};
 use super::worker::{Credit, Known, Worker};
 use crate::admission::Eligible;
@@ -18,6 +18,7 @@ use pontoon_proto::worker::{Demand, Grant};
 use pontoon_raft::catalog::Models;
 use std::cell::{LazyCell, RefCell};
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -38,7 +39,7 @@ pub(super) struct Pool<T> {
     pub(super) shares: Shares,
     /// Calls go to the busiest worker with a credit, so that other workers become idle.
     pub(super) packs: bool,
-    pub(super) models: Option<Arc<Models>>,
+    models: Option<Arc<Models>>,
     /// A call for which not all workers are eligible has been queued since the queue was last empty.
     is_selective: bool,
     /// The least [`Need::spare_delay_max`] of those calls.
@@ -59,9 +60,9 @@ pub(super) struct Counts {
 /// The worker choices that first attempts share.
 struct Choices<'a> {
     /// Among all workers: one for non-gRPC calls, and one for gRPC calls.
-    usual: [Choice<'a>; 2],
+    usual: [Rc<Choice<'a>>; 2],
     /// Among fewer workers, computed on demand. Such calls are never gRPC.
-    selective: RefCell<BTreeMap<(&'a Eligible, &'a Model), Choice<'a>>>,
+    selective: RefCell<BTreeMap<(&'a Eligible, &'a Model), Rc<Choice<'a>>>>,
 }
 
 /// Calls.
@@ -94,7 +95,7 @@ impl<T> Pool<T> {
         }
         let pick = self
             .choice(need, now)
-            .pick(need, self.order(need, random), Duration::ZERO)?;
+            .pick(need, &self.order(need, random), Duration::ZERO)?;
         self.acquire(pick, user, need, now)
     }
 
@@ -116,9 +117,9 @@ impl<T> Pool<T> {
         }
         let free = choice
             .usable()
-            .map(|(_, worker, _)| worker.known.slots.saturating_sub(worker.calls()) as usize);
+            .map(|(one, _)| one.worker.known.slots.saturating_sub(one.worker.calls()) as usize);
         let free = free.sum();
-        let set = choice.set();
+        let set = choice.set;
         drop(choice);
         if !self.queue.make_room(user, free) {
             return Err(Fault::RateExceeded);
@@ -152,7 +153,7 @@ impl<T> Pool<T> {
         let delays = choices.usual.each_ref().map(|choice| {
             choice
                 .with_credit()
-                .map(|(.., (_, delay))| delay.limited(self.spare_delay_max))
+                .map(|(.., delay)| delay.limited(self.spare_delay_max))
                 .min()
         });
         // A call that is limited to some workers may immediately use one that other calls may not use at all.
@@ -175,7 +176,7 @@ impl<T> Pool<T> {
             let choice = self.shared_choice(&choices, need, now);
             Some((
                 call.place,
-                choice.pick(need, self.order(need, random), now - call.since)?,
+                choice.pick(need, &self.order(need, random), now - call.since)?,
             ))
         })
     }
@@ -190,7 +191,11 @@ impl<T> Pool<T> {
             Preference {
                 conversation: Some(conversation),
                 ..
-            } if self.has_several_workers() => self.conversations.order(conversation),
+            } if self.has_several_workers() => self.conversations.order(conversation, |id| {
+                self.workers
+                    .get(&id)
+                    .is_some_and(|worker| worker.known.open)
+            }),
             _ => Order::LeastBusy(random),
         }
     }
@@ -216,6 +221,7 @@ impl<T> Pool<T> {
             let key = conversation.key;
             credit.conversation = Some((key, self.conversations.worker(key) == Some(id)));
             self.conversations.begin(key);
+            self.conversations.remember_prefixes(user, conversation, id);
             if !is_forced {
                 self.conversations.remember(user, key, id);
             }
@@ -247,12 +253,11 @@ impl<T> Pool<T> {
         now: Instant,
     ) -> Option<WorkerId> {
         let choice = self.choice(need, now);
-        let usable = choice.usable().filter(|(id, ..)| among(*id));
+        let usable = choice.usable().filter(|(one, _)| among(one.id));
         // Such a call is no trial.
-        let order = |id, rank: Rank| (!choice.health(id).is_working(), rank, score(random, id));
-        usable
-            .min_by_key(|(id, _, rank)| order(*id, *rank))
-            .map(|(id, ..)| id)
+        let best = usable
+            .min_by_key(|(one, rank)| (!one.health.is_working(), *rank, score(random, one.id)));
+        best.map(|(one, _)| one.id)
     }
 
     pub(super) fn has_waiting(&self) -> bool {
@@ -305,7 +310,8 @@ impl<T> Pool<T> {
 
     fn choices(&self, now: Instant) -> Choices<'_> {
         Choices {
-            usual: [CallKind::Plain, CallKind::Grpc].map(|kind| self.choice(&Need::any(kind), now)),
+            usual: [CallKind::Plain, CallKind::Grpc]
+                .map(|kind| Rc::new(self.choice(&Need::any(kind), now))),
             selective: RefCell::default(),
         }
     }
@@ -316,16 +322,18 @@ impl<T> Pool<T> {
         choices: &Choices<'a>,
         need: &'a Need,
         now: Instant,
-    ) -> Choice<'a> {
+    ) -> Rc<Choice<'a>> {
         if need.except.is_some() {
-            return self.choice(need, now);
+            return Rc::new(self.choice(need, now));
         }
         if need.eligible == Eligible::All {
             return choices.usual[Choices::index(need.kind)].clone();
         }
         let mut known = choices.selective.borrow_mut();
         let choice = known.entry((&need.eligible, &need.model));
-        choice.or_insert_with(|| self.choice(need, now)).clone()
+        choice
+            .or_insert_with(|| Rc::new(self.choice(need, now)))
+            .clone()
     }
 
     /// The workers that take calls, the nearest first.
@@ -358,6 +366,14 @@ impl<T> Pool<T> {
                 .or_insert_with(|| Worker::new(*known))
                 .known = *known;
         }
+    }
+
+    /// Applies the catalog's current lists of models. Call it after [`Pool::list`].
+    pub(super) fn set_models(&mut self, models: Option<Arc<Models>>) {
+        for (id, worker) in &mut self.workers {
+            worker.models = models.as_ref().and_then(|models| models.list(*id)).cloned();
+        }
+        self.models = models;
     }
 
     /// A worker that is listed, or still has calls of this node.
@@ -423,7 +439,7 @@ impl<T> Pool<T> {
             return (0, now);
         };
         let delays = choices.usual.each_ref();
-        let delays = delays.map(|choice| choice.delay(id, worker));
+        let delays = delays.map(|choice| choice.delay(id));
         let known = delays.iter().flatten();
         let least = known
             .clone()
@@ -441,7 +457,7 @@ impl<T> Pool<T> {
                 let delay = if need.eligible == Eligible::All && need.except.is_none() {
                     delays[Choices::index(need.kind)]
                 } else {
-                    self.shared_choice(choices, need, now).delay(id, worker)
+                    self.shared_choice(choices, need, now).delay(id)
                 };
                 delay.is_some_and(|delay| call.since + delay.limited(need.spare_delay_max) <= now)
             });

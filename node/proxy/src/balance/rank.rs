@@ -75,8 +75,31 @@ pub(crate) fn rank(offer: Offer, rivals: Rivals) -> Option<Rank> {
     })
 }
 
+impl Rank {
+    /// Whether a call may have to wait for another worker's credit rather than take this one's.
+    pub(super) fn may_yield(self) -> bool {
+        self.tier == Tier::LastChoice || self.is_spare
+    }
+
+    /// Whether it waits for `other`, if that has a free slot. A suspect yields only to its own region, and to spares without a delay.
+    pub(super) fn yields_to(
+        self,
+        other: Rank,
+        is_same_region: bool,
+        is_other_delayed: bool,
+    ) -> bool {
+        if other.is_last_resort != self.is_last_resort {
+            self.is_last_resort
+        } else if other.is_spare != self.is_spare {
+            other.tier != Tier::LastChoice && !is_other_delayed
+        } else {
+            self.tier == Tier::LastChoice && other < self && is_same_region
+        }
+    }
+}
+
 /// The order among workers of the same rank.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum Order {
     /// The fewest calls per slot. The number breaks ties.
     LeastBusy(u64),
@@ -90,7 +113,33 @@ pub(super) enum Order {
         last: Option<WorkerId>,
         /// The number of calls that don't count at `last`, or at any worker if there is none.
         slack: u32,
+        /// For a first turn, the workers that replace that choice if they are not too busy.
+        cached: Cached,
     },
+}
+
+/// The workers that have received the start of a prompt before.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Cached {
+    /// Sorted.
+    pub(super) workers: Vec<WorkerId>,
+    /// The number of calls that don't count at them.
+    pub(super) slack: u32,
+}
+
+impl Cached {
+    /// The least busy of these workers, if it is within its slack of `usual`. Otherwise `usual`.
+    fn instead_of<'a>(&self, usual: &'a Load, loads: &'a [Load]) -> &'a Load {
+        let has_prefix = |load: &&Load| self.workers.binary_search(&load.id).is_ok();
+        if self.workers.is_empty() || has_prefix(&usual) {
+            return usual;
+        }
+        let allowed = loads
+            .iter()
+            .filter(has_prefix)
+            .filter(|load| load.per_slot(1 - i64::from(self.slack)) <= usual.per_slot(1));
+        allowed.min_by_key(|load| load.per_slot(0)).unwrap_or(usual)
+    }
 }
 
 /// Loading another model counts as this many calls.
@@ -116,14 +165,20 @@ impl Load {
 
 impl Order {
     /// The first of these workers.
-    pub(super) fn best(self, loads: impl Iterator<Item = Load> + Clone) -> Option<WorkerId> {
-        let best = match self {
+    pub(super) fn best(&self, all: &[Load]) -> Option<Load> {
+        let loads = all.iter();
+        let best = match *self {
             Order::LeastBusy(random) => {
                 loads.min_by_key(|load| (load.per_slot(0), score(random, load.id)))
             }
             Order::Busiest => loads.min_by_key(|load| !load.calls),
             Order::Affinity(value) => loads.max_by_key(|load| score(value, load.id)),
-            Order::Conversation { key, last, slack } => {
+            Order::Conversation {
+                key,
+                last,
+                slack,
+                ref cached,
+            } => {
                 let least = loads.clone().map(|load| load.per_slot(1)).min()?;
                 let slack = |load: &Load| {
                     if last.is_none_or(|last| last == load.id) {
@@ -134,10 +189,12 @@ impl Order {
                 };
                 let allowed =
                     loads.filter(|load| load.per_slot(1 - i64::from(slack(load))) <= least);
-                allowed.max_by_key(|load| (last == Some(load.id), score(key, load.id)))
+                let usual =
+                    allowed.max_by_key(|load| (last == Some(load.id), score(key, load.id)))?;
+                Some(cached.instead_of(usual, all))
             }
         };
-        Some(best?.id)
+        best.copied()
     }
 }
 

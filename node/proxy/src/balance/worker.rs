@@ -3,6 +3,7 @@
 use super::queue::User;
 use pontoon_proto::id::{NodeId, RegionId, WorkerId};
 use pontoon_proto::worker::Grant;
+use pontoon_raft::catalog::ModelList;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -58,6 +59,8 @@ pub(super) struct Worker {
     pub(super) known: Known,
     /// It only supports HTTP/1.1. Known from its first credit stream on.
     pub(super) is_http1: bool,
+    /// Its last report of models, copied from the catalog.
+    pub(super) models: Option<ModelList>,
     /// The hash of the model of its last call from any node.
     pub(super) last_model: Option<u32>,
     /// The hash of this node's last model, until it has been reported to the sidecar.
@@ -104,6 +107,7 @@ impl Worker {
         Self {
             known,
             is_http1: false,
+            models: None,
             last_model: None,
             unreported_model: None,
             linked: None,
@@ -152,6 +156,15 @@ impl Worker {
 
     pub(super) fn awaits_first_grant(&self, now: Instant) -> bool {
         self.linked.is_some_and(|at| now < at + FIRST_GRANT_WITHIN)
+    }
+
+    /// Whether it is connected, or about to be.
+    pub(super) fn is_present(&self, now: Instant) -> bool {
+        self.is_connected(now) || self.awaits_first_grant(now)
+    }
+
+    pub(super) fn is_spare(&self) -> bool {
+        self.known.spare_after.is_some()
     }
 
     pub(super) fn has_local_calls(&self) -> bool {

@@ -4,7 +4,7 @@
 //! the worker might read the other one.
 
 use super::multipart;
-use super::prompt::{Field, Prompt, Text};
+use super::prompt::{Field, Prompt, PromptReader, Text};
 use pontoon_proto::MODEL_NAME_MAX;
 use serde::de::{Deserializer, Error as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
@@ -86,7 +86,7 @@ pub(crate) fn in_body(content_type: &str, body: &[u8], is_chat: bool) -> Fields 
             name.len() < pair.len() && percent_encoding::percent_decode(name).eq(FIELD.bytes())
         };
         // Messages that can't be read are left for the worker to reject.
-        let with_prompt = is_chat.then(|| in_json(body, Some(Prompt::default())));
+        let with_prompt = is_chat.then(|| in_json(body, Some(PromptReader::default())));
         let mut fields = with_prompt.flatten().or_else(|| in_json(body, None));
         if let Some(fields) = &mut fields {
             fields.has_form_model = is_form && body.split(|byte| *byte == b'&').any(is_field);
@@ -128,7 +128,7 @@ fn is_object(body: &[u8]) -> bool {
     without_bom(body).trim_ascii_start().starts_with(b"{")
 }
 
-fn in_json(body: &[u8], prompt: Option<Prompt>) -> Option<Fields> {
+fn in_json(body: &[u8], prompt: Option<PromptReader>) -> Option<Fields> {
     let body = without_bom(body);
     let mut json = serde_json::Deserializer::from_slice(body);
     let fields = json.deserialize_map(Request { body, prompt }).ok()?;
@@ -137,7 +137,7 @@ fn in_json(body: &[u8], prompt: Option<Prompt>) -> Option<Fields> {
 
 struct Request<'de> {
     body: &'de [u8],
-    prompt: Option<Prompt>,
+    prompt: Option<PromptReader>,
 }
 
 impl<'de> Visitor<'de> for Request<'de> {
@@ -173,7 +173,6 @@ impl<'de> Visitor<'de> for Request<'de> {
                 found.has_uploads |= fields.next_value::<&RawValue>()?.get().contains(':');
             } else if !is_model && let Some(prompt) = &mut prompt {
                 prompt.read(body, field, &mut fields)?;
-                prompt.bytes = body.len() as u32;
             } else if !is_model {
                 fields.next_value::<IgnoredAny>()?;
             } else if !is_exact
@@ -185,6 +184,7 @@ impl<'de> Visitor<'de> for Request<'de> {
                 return Err(A::Error::duplicate_field(FIELD));
             }
         }
+        let prompt = prompt.map(|prompt| prompt.finish(body.len()));
         Ok(Fields { prompt, ..found })
     }
 }

@@ -10,6 +10,7 @@ pub(crate) mod lists;
 mod management;
 mod multipart;
 pub(crate) mod object;
+pub(crate) mod prefix;
 pub(crate) mod progress;
 mod prompt;
 pub(crate) mod route;

@@ -4,6 +4,7 @@
 //! over the body. Texts are hashed as they are encoded, so none is copied. Other fields are left out, because clients move marks
 //! such as `cache_control` between turns.
 
+use super::prefix::{PrefixHasher, Prefixes};
 use crc32c::crc32c_append;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
@@ -17,12 +18,29 @@ const SAMPLE: usize = 1 << 10;
 pub(crate) struct Prompt {
     system: u32,
     messages: u32,
+    pub(crate) prefixes: Prefixes,
     /// The hash of `prompt_cache_key`.
     pub(crate) cache_key: Option<u32>,
     /// The request has earlier output of the model, so it is not a first turn.
     pub(crate) has_output: bool,
     /// The size of the request's body.
     pub(crate) bytes: u32,
+}
+
+/// Reads a [`Prompt`] from the fields of a request.
+#[derive(Default)]
+pub(crate) struct PromptReader {
+    system: Texts,
+    messages: Texts,
+    cache_key: Option<u32>,
+    has_output: bool,
+}
+
+/// The hashes of a sequence of texts.
+#[derive(Default)]
+struct Texts {
+    samples: u32,
+    prefixes: PrefixHasher,
 }
 
 /// A field of a request, a message or a part of a message. Those of an unexpected type are `Other`.
@@ -92,6 +110,20 @@ impl Prompt {
             .then(|| crc32c_append(self.system, &self.messages.to_le_bytes()));
         self.cache_key.or(texts)
     }
+}
+
+impl PromptReader {
+    /// `bytes` is the size of the request's body.
+    pub(crate) fn finish(self, bytes: usize) -> Prompt {
+        Prompt {
+            system: self.system.samples,
+            messages: self.messages.samples,
+            prefixes: Prefixes::new(&self.system.prefixes, &self.messages.prefixes),
+            cache_key: self.cache_key,
+            has_output: self.has_output,
+            bytes: bytes as u32,
+        }
+    }
 
     /// Reads the value of one of the request's fields.
     pub(crate) fn read<'de, A: MapAccess<'de>>(
@@ -101,14 +133,12 @@ impl Prompt {
         from: &mut A,
     ) -> Result<(), A::Error> {
         match field {
-            Field::System(shape) => self.system = add_content(self.system, body, shape, from)?,
-            Field::Messages(Shape::String) => {
-                self.messages = add_text(self.messages, from.next_value()?)
-            }
+            Field::System(shape) => self.system.add_content(body, shape, from)?,
+            Field::Messages(Shape::String) => self.messages.add(from.next_value()?),
             Field::Messages(Shape::Array) => from.next_value_seed(Any(Messages(body, self)))?,
             Field::CacheKey => {
                 let key: &RawValue = from.next_value()?;
-                self.cache_key = (key.get() != "\"\"").then(|| add_text(0, key));
+                self.cache_key = (key.get() != "\"\"").then(|| add_sample(0, key.get().as_bytes()));
             }
             _ => drop(from.next_value::<IgnoredAny>()?),
         }
@@ -139,31 +169,38 @@ impl<T, F: FnOnce(&str) -> T> Visitor<'_> for Text<F> {
     }
 }
 
-fn add_text(hash: u32, text: &RawValue) -> u32 {
-    let mut text = text.get();
-    // Claude Code begins its system prompt with a line that differs in each request.
-    if text.starts_with("\"x-anthropic-billing-header:") {
-        text = text.split_once("\\n").map_or("", |(_, rest)| rest);
+impl Texts {
+    fn add(&mut self, text: &RawValue) {
+        let mut text = text.get();
+        // Claude Code begins its system prompt with a line that differs in each request.
+        if text.starts_with("\"x-anthropic-billing-header:") {
+            text = text.split_once("\\n").map_or("", |(_, rest)| rest);
+        }
+        self.samples = add_sample(self.samples, text.as_bytes());
+        self.prefixes.add(text.as_bytes());
     }
-    let text = text.as_bytes();
+
+    /// Adds the next value: a text, or parts that may have one.
+    fn add_content<'de, A: MapAccess<'de>>(
+        &mut self,
+        body: &'de [u8],
+        shape: Shape,
+        from: &mut A,
+    ) -> Result<(), A::Error> {
+        match shape {
+            Shape::String => from.next_value().map(|text| self.add(text)),
+            Shape::Array => from.next_value_seed(Any(Parts(body, self))),
+        }
+    }
+}
+
+/// Hashes the length and both ends of a text.
+fn add_sample(hash: u32, text: &[u8]) -> u32 {
     let (start, rest) = text.split_at(text.len().min(SAMPLE));
     let length = (text.len() as u64).to_le_bytes();
     [&length, start, &rest[rest.len().saturating_sub(SAMPLE)..]]
         .into_iter()
         .fold(hash, crc32c_append)
-}
-
-/// Hashes the next value: a text, or parts that may have one.
-fn add_content<'de, A: MapAccess<'de>>(
-    hash: u32,
-    body: &'de [u8],
-    shape: Shape,
-    from: &mut A,
-) -> Result<u32, A::Error> {
-    match shape {
-        Shape::String => Ok(add_text(hash, from.next_value()?)),
-        Shape::Array => from.next_value_seed(Any(Parts(body, hash))),
-    }
 }
 
 /// Whether an item of the Responses API is output of the model, or a tool's result.
@@ -185,7 +222,7 @@ impl<'de, V: Visitor<'de>> DeserializeSeed<'de> for Any<V> {
 }
 
 /// Reads the list of messages, or one of them.
-struct Messages<'de, 'a>(&'de [u8], &'a mut Prompt);
+struct Messages<'de, 'a>(&'de [u8], &'a mut PromptReader);
 
 impl<'de> Visitor<'de> for Messages<'de, '_> {
     type Value = ();
@@ -214,7 +251,8 @@ impl<'de> Visitor<'de> for Messages<'de, '_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
         let Messages(body, prompt) = self;
-        let mut hash = prompt.messages;
+        // The role may follow the content.
+        let before = prompt.messages.samples;
         while let Some(field) = fields.next_key_seed(Text(|name: &str| Field::of(body, name)))? {
             match field {
                 Field::Role => {
@@ -223,49 +261,47 @@ impl<'de> Visitor<'de> for Messages<'de, '_> {
                 }
                 Field::Type => prompt.has_output |= fields.next_value_seed(Text(is_output_type))?,
                 Field::Content(shape) if !prompt.has_output => {
-                    hash = add_content(hash, body, shape, &mut fields)?
+                    prompt.messages.add_content(body, shape, &mut fields)?
                 }
                 _ => drop(fields.next_value::<IgnoredAny>()?),
             }
         }
-        if !prompt.has_output {
-            prompt.messages = hash;
+        if prompt.has_output {
+            prompt.messages.samples = before;
         }
         Ok(())
     }
 }
 
-/// Adds the texts of a list of parts, or of one part, to a hash.
-struct Parts<'de>(&'de [u8], u32);
+/// Adds the texts of a list of parts, or of one part.
+struct Parts<'de, 'a>(&'de [u8], &'a mut Texts);
 
-impl<'de> Visitor<'de> for Parts<'de> {
-    type Value = u32;
+impl<'de> Visitor<'de> for Parts<'de, '_> {
+    type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a part of a message")
     }
 
-    fn visit_str<E>(self, _: &str) -> Result<u32, E> {
-        Ok(self.1)
+    fn visit_str<E>(self, _: &str) -> Result<(), E> {
+        Ok(())
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<u32, A::Error> {
-        let Parts(body, mut hash) = self;
-        while let Some(next) = parts.next_element_seed(Any(Parts(body, hash)))? {
-            hash = next;
-        }
-        Ok(hash)
+    fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<(), A::Error> {
+        let Parts(body, texts) = self;
+        while parts.next_element_seed(Any(Parts(body, texts)))?.is_some() {}
+        Ok(())
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<u32, A::Error> {
-        let Parts(body, mut hash) = self;
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
+        let Parts(body, texts) = self;
         while let Some(field) = fields.next_key_seed(Text(|name: &str| Field::of(body, name)))? {
             match field {
-                Field::Text => hash = add_text(hash, fields.next_value()?),
+                Field::Text => texts.add(fields.next_value()?),
                 _ => drop(fields.next_value::<IgnoredAny>()?),
             }
         }
-        Ok(hash)
+        Ok(())
     }
 }
 

@@ -141,6 +141,7 @@ fn preference<J: SessionService>(
             (request.tenant, request.owner),
             hashes,
             turn,
+            prompt.prefixes,
         ))
     });
     Preference {

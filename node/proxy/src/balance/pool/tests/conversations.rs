@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::balance::{Conversation, LaterTurn};
+use crate::llm::prefix::{PrefixHasher, Prefixes};
 
 /// A call of a conversation, with the size of its history in KiB unless it is the first.
 fn turn(conversation: u32, kib: Option<u32>) -> Need {
@@ -10,7 +11,12 @@ fn turn(conversation: u32, kib: Option<u32>) -> Need {
         has_cache_key: false,
     });
     let preference = Preference {
-        conversation: Some(Conversation::new(user(1, 1), [0, conversation], later)),
+        conversation: Some(Conversation::new(
+            user(1, 1),
+            [0, conversation],
+            later,
+            Prefixes::default(),
+        )),
         ..Preference::default()
     };
     Need {
@@ -116,4 +122,58 @@ fn c_any_9_turn_waits_for_a_credit_rather_than_load_its_model_elsewhere() {
     assert_eq!((t.serve(), t.demand(1).waiting), (None, 1));
     t.apply(1, grant(1, 0));
     assert_eq!(t.serve(), Some(("call", worker(1))));
+}
+
+/// The first turn of a user's question about a document, whose text is `kib` KiB of one byte.
+fn question(owner: u8, number: u32, (byte, kib): (u8, usize)) -> Need {
+    let mut text = PrefixHasher::default();
+    text.add(&vec![byte; kib << 10]);
+    let prefixes = Prefixes::new(&text, &PrefixHasher::default());
+    let mut need = plain();
+    need.preference.conversation = Some(Conversation::new(
+        user(1, owner.into()),
+        [0, number],
+        None,
+        prefixes,
+    ));
+    need
+}
+
+#[test]
+fn c_any_14_first_turn_follows_its_prefix_within_one_call_per_16_kib() {
+    for (kib, slack) in [(8, 0), (16, 1), (40, 2), (200, 3)] {
+        let mut t = Test::new(&[0, 0]);
+        for number in 0..2 {
+            t.worker(number).known.slots = 8;
+            t.apply(number, grant(4, 0));
+        }
+        let first = t.call(question(1, 0, (b'a', kib)));
+        t.set_calls_elsewhere(first, slack);
+        for number in 1..20 {
+            assert_eq!(t.call(question(1, number, (b'a', kib))), first, "{kib}");
+        }
+        t.set_calls_elsewhere(first, slack + 1);
+        assert_ne!(t.call(question(1, 20, (b'a', kib))), first, "{kib}");
+    }
+}
+
+#[test]
+fn c_any_14_prefix_of_another_user_or_text_does_not_count() {
+    for (owner, document) in [(2, (b'a', 64)), (1, (b'b', 64)), (1, (b'a', 7))] {
+        let mut t = idle_pool();
+        let first = t.call(question(1, 0, (b'a', 64)));
+        t.set_calls_elsewhere(first, 1);
+        assert_ne!(t.call(question(owner, 1, document)), first);
+    }
+}
+
+#[test]
+fn c_any_14_longest_match_wins() {
+    let mut t = idle_pool();
+    let short = t.call(question(1, 0, (b'a', 8)));
+    t.set_calls_elsewhere(short, 1);
+    assert_ne!(t.call(question(1, 1, (b'a', 64))), short);
+    t.set_calls_elsewhere(short, 0);
+    t.set_calls_elsewhere(1 - short, 2);
+    assert_ne!(t.call(question(1, 2, (b'a', 64))), short);
 }
