@@ -146,7 +146,7 @@ impl Worker {
 
 async fn connection(worker: Worker, routes: Routes, stream: TcpStream) {
     // Sends small responses immediately. A failure only adds latency.
-    let _ = stream.set_nodelay(true);
+
     let service =
         hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| {
             let worker = worker.clone();

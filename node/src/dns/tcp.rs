@@ -56,7 +56,6 @@ pub(super) async fn serve(listener: TcpListener, shared: Arc<Shared>) {
 }
 
 async fn answer_all(stream: TcpStream, from: SocketAddr, shared: &Shared) -> io::Result<()> {
-    stream.set_nodelay(true)?;
     let mut stream = BufReader::with_capacity(usize::from(QUESTION_MAX), stream);
     let mut question = Vec::new();
     loop {

@@ -127,7 +127,7 @@ fn cannot_listen(what: &str, address: &str, error: &io::Error) -> io::Error {
     )
 }
 
-/// Enables dead peer detection: the kernel probes an idle peer, and closes the connection if nothing is acknowledged
+/// Enables dead peer detection on an accepted connection: the kernel probes an idle peer, and closes the connection if nothing is acknowledged
 /// for `within`.
 ///
 /// The kernel also counts data that a full window holds back as unacknowledged (tcp(7), TCP_USER_TIMEOUT), so this also
@@ -135,7 +135,8 @@ fn cannot_listen(what: &str, address: &str, error: &io::Error) -> io::Error {
 pub fn detect_dead_peer(stream: &TcpStream, within: Duration) {
     let part = |fifths: u64| Duration::from_secs((within.as_secs() * fifths / 5).max(1));
     let timeouts = TcpTimeouts {
-        keepalive: Some((part(2), part(1))),
+        keepalive: Some((part(2), part(1)))
+            .filter(|times| *times != TcpTimeouts::ACCEPTED_KEEPALIVE),
         user_timeout: Some(within),
     };
     if let Err(error) = stream.set_timeouts(timeouts) {
@@ -220,6 +221,21 @@ mod tests {
             );
             assert!(socket2::SockRef::from(&server).tcp_mss().unwrap() <= 600);
         }
+    }
+
+    #[tokio::test]
+    async fn c_lsn_4_accepted_connection_inherits_its_options() {
+        let listener = listen("a test", "127.0.0.1:0").await.unwrap();
+        let _client = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        let stream = listener.accept().await.unwrap().0.into_os().unwrap();
+        assert!(stream.nodelay().unwrap() && sockopt::socket_keepalive(&stream).unwrap());
+        let times = (
+            sockopt::tcp_keepidle(&stream).unwrap(),
+            sockopt::tcp_keepintvl(&stream).unwrap(),
+        );
+        assert_eq!(times, TcpTimeouts::ACCEPTED_KEEPALIVE);
     }
 
     #[tokio::test]

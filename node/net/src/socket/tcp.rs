@@ -6,7 +6,7 @@ use rustix::net::sockopt;
 use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::AsFd as _;
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -31,6 +31,13 @@ fn os_socket(address: SocketAddr) -> io::Result<TcpSocket> {
         SocketAddr::V4(_) => TcpSocket::new_v4(),
         SocketAddr::V6(_) => TcpSocket::new_v6(),
     }
+}
+
+fn set_keepalive(socket: &impl AsFd, (idle, interval): (Duration, Duration)) -> io::Result<()> {
+    sockopt::set_socket_keepalive(socket, true)?;
+    sockopt::set_tcp_keepidle(socket, idle)?;
+    sockopt::set_tcp_keepintvl(socket, interval)?;
+    Ok(sockopt::set_tcp_keepcnt(socket, TcpTimeouts::PROBES)?)
 }
 
 /// A listener on `[::]` reports IPv4 peers in IPv6 form.
@@ -73,11 +80,14 @@ impl TcpListener {
             socket2::SockRef::from(&socket).set_only_v6(false)?;
         }
         socket.set_reuseaddr(true)?;
+        // Accepted connections inherit these options, which saves five system calls for each.
+        socket.set_nodelay(true)?;
+        set_keepalive(&socket, TcpTimeouts::ACCEPTED_KEEPALIVE)?;
         socket.bind(address)?;
         socket.listen(BACKLOG).map(Self::Os)
     }
 
-    /// Waits for the next connection, and returns it with the peer's address. Cancel safe.
+    /// Waits for the next connection, and returns it with the peer's address. It has TCP_NODELAY and keepalive. Cancel safe.
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         match self {
             Self::Os(listener) => {
@@ -86,6 +96,10 @@ impl TcpListener {
             }
             Self::Simulated(listener) => {
                 let stream = listener.accept().await;
+                stream.set_timeouts(TcpTimeouts {
+                    keepalive: Some(TcpTimeouts::ACCEPTED_KEEPALIVE),
+                    user_timeout: None,
+                });
                 let (_, peer) = stream.addresses();
                 Ok((TcpStream::Simulated(stream), peer))
             }
@@ -132,6 +146,10 @@ pub struct TcpTimeouts {
 impl TcpTimeouts {
     /// The number of unanswered probes that end a connection without a `user_timeout`.
     pub const PROBES: u32 = 6;
+
+    /// The keepalive with which an accepted connection begins: that of an HTTP/2 client.
+    pub const ACCEPTED_KEEPALIVE: (Duration, Duration) =
+        (Duration::from_secs(48), Duration::from_secs(24));
 }
 
 /// A connection.
@@ -285,11 +303,8 @@ impl TcpStream {
                 return Ok(());
             }
         };
-        if let Some((idle, interval)) = timeouts.keepalive {
-            sockopt::set_socket_keepalive(stream, true)?;
-            sockopt::set_tcp_keepidle(stream, idle)?;
-            sockopt::set_tcp_keepintvl(stream, interval)?;
-            sockopt::set_tcp_keepcnt(stream, TcpTimeouts::PROBES)?;
+        if let Some(keepalive) = timeouts.keepalive {
+            set_keepalive(stream, keepalive)?;
         }
         if let Some(timeout) = timeouts.user_timeout {
             platform::set_user_timeout(stream, timeout)?;

@@ -121,7 +121,6 @@ impl Port {
 
     /// Performs the handshake. `None` if the connection is rejected or closed; the reason for a rejection is logged.
     pub async fn greet(&self, mut stream: TcpStream) -> Option<Stream> {
-        let _or_broken = stream.set_nodelay(true);
         let mut first = [0];
         if stream.peek(&mut first).await.ok()? == 0 {
             // A health check that only connects.

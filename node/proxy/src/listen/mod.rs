@@ -142,8 +142,7 @@ async fn accept<J: SessionService>(
             cx.counters.closed(CloseReason::TooMany);
             continue;
         };
-        // Without it, small responses wait for the peer's delayed ACK. A failure is harmless.
-        let _slower = stream.set_nodelay(true);
+
         let number = NUMBER.with(|next| next.fetch_add(1, Ordering::Relaxed));
         let cx = cx.clone();
         let draining = draining.clone();

@@ -8,11 +8,13 @@ use rustix::io::Errno;
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
 };
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::Range;
 
-/// Types of messages: SOCK_DIAG_BY_FAMILY, NLMSG_ERROR and NLMSG_DONE.
+/// Types of messages: TCPDIAG_GETSOCK, SOCK_DIAG_BY_FAMILY, NLMSG_ERROR and NLMSG_DONE.
+const ALL_FAMILIES: u16 = 18;
 const BY_FAMILY: u16 = 20;
 const ERROR: u16 = 2;
 const DONE: u16 = 3;
@@ -42,6 +44,14 @@ const INODE: Range<usize> = 84..88;
 /// Maximum size of one response datagram, in bytes.
 const PIECE: usize = 32 * 1024;
 
+/// The protocol IPPROTO_TCP.
+const TCP: u8 = 6;
+
+thread_local! {
+    /// The socket of this thread's last query, if its whole response was read.
+    static KERNEL: Cell<Option<OwnedFd>> = const { Cell::new(None) };
+}
+
 /// The inode of the socket that is connected from one address to another; `None` until a process has accepted it.
 ///
 /// # Errors
@@ -49,9 +59,15 @@ const PIECE: usize = 32 * 1024;
 /// If the kernel does not support the request, or has neither the connection nor a listener at `from`. It reports both as `ENOENT`.
 pub(super) fn connected(from: SocketAddr, to: SocketAddr) -> Result<Option<u64>, Errno> {
     let family = if from.is_ipv4() { IPV4 } else { IPV6 };
-    let kernel = ask(ONE, family, u32::MAX, [from, to])?;
+    let any_state = u32::MAX.to_ne_bytes();
+    let kernel = ask(
+        BY_FAMILY,
+        ONE,
+        &[&[family, TCP, 0, 0], &any_state, &socket_id([from, to])],
+    )?;
     let mut buffer = [0; 512];
     let (length, _) = recv(&kernel, &mut buffer[..], RecvFlags::DONTWAIT)?;
+    KERNEL.set(Some(kernel));
     let response = &buffer[..length];
     if kind(response) != Some(BY_FAMILY) {
         return Err(Errno::NOENT);
@@ -66,19 +82,23 @@ pub(super) fn connected(from: SocketAddr, to: SocketAddr) -> Result<Option<u64>,
 ///
 /// If the kernel does not support the request, as in some sandboxes.
 pub(super) fn listeners(port: u16) -> Result<BTreeSet<(IpAddr, u64)>, Errno> {
+    let ends = [port, 0].map(|port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)));
+    let states = (1u32 << LISTENS).to_ne_bytes();
+    // The older request, `inet_diag_req`, lists IPv4 and IPv6 in one walk of the kernel's table.
+    let kernel = ask(
+        ALL_FAMILIES,
+        ALL,
+        &[&[0; 4], &socket_id(ends), &states, &[0; 4]],
+    )?;
     let mut found = BTreeSet::new();
-    for family in [IPV4, IPV6] {
-        let ends = [port, 0].map(|port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)));
-        let kernel = ask(ALL, family, 1 << LISTENS, ends)?;
-        let mut room = vec![0; PIECE];
-        loop {
-            let (length, _) = recv(&kernel, &mut room[..], RecvFlags::DONTWAIT)?;
-            if take(&room[..length], port, &mut found)? {
-                break;
-            }
+    let mut room = vec![0; PIECE];
+    loop {
+        let (length, _) = recv(&kernel, &mut room[..], RecvFlags::DONTWAIT)?;
+        if take(&room[..length], port, &mut found)? {
+            KERNEL.set(Some(kernel));
+            return Ok(found);
         }
     }
-    Ok(found)
 }
 
 /// Adds the listeners in one response datagram to `found`. Returns whether it was the last one.
@@ -125,18 +145,9 @@ fn inode(message: &[u8]) -> Option<u64> {
         .map(u64::from)
 }
 
-/// Requests the TCP sockets of a family with these states and endpoints. In a dump, port 0 matches any port.
-fn ask(flags: u16, family: u8, states: u32, ends: [SocketAddr; 2]) -> Result<OwnedFd, Errno> {
-    const LENGTH: u32 = 72;
-    const TCP: u8 = 6;
-    let mut message = Vec::with_capacity(LENGTH as usize);
-    message.extend(LENGTH.to_ne_bytes());
-    message.extend(BY_FAMILY.to_ne_bytes());
-    message.extend(flags.to_ne_bytes());
-    // Sequence number and port, which are not used.
-    message.extend([0; 8]);
-    message.extend([family, TCP, 0, 0]);
-    message.extend(states.to_ne_bytes());
+/// Encodes `inet_diag_sockid`. In a dump, port 0 matches any port.
+fn socket_id(ends: [SocketAddr; 2]) -> Vec<u8> {
+    let mut message = Vec::with_capacity(48);
     message.extend(ends.iter().flat_map(|end| end.port().to_be_bytes()));
     for end in ends {
         match end.ip() {
@@ -148,12 +159,31 @@ fn ask(flags: u16, family: u8, states: u32, ends: [SocketAddr; 2]) -> Result<Own
     message.extend(any_interface.to_ne_bytes());
     let no_cookie = [u32::MAX; 2];
     message.extend(no_cookie.iter().flat_map(|half| half.to_ne_bytes()));
-    let kernel = socket_with(
-        AddressFamily::NETLINK,
-        SocketType::RAW,
-        SocketFlags::CLOEXEC,
-        Some(netlink::SOCK_DIAG),
-    )?;
+    message
+}
+
+/// Sends a request that consists of these fields, and returns the socket with the response.
+fn ask(kind: u16, flags: u16, fields: &[&[u8]]) -> Result<OwnedFd, Errno> {
+    let request = fields.concat();
+    let length = (FAMILY + request.len()) as u32;
+    // The sequence number and the port are not used.
+    let message = [
+        &length.to_ne_bytes()[..],
+        &kind.to_ne_bytes(),
+        &flags.to_ne_bytes(),
+        &[0; 8],
+        &request,
+    ]
+    .concat();
+    let kernel = match KERNEL.take() {
+        Some(kernel) => kernel,
+        None => socket_with(
+            AddressFamily::NETLINK,
+            SocketType::RAW,
+            SocketFlags::CLOEXEC,
+            Some(netlink::SOCK_DIAG),
+        )?,
+    };
     // The response is ready when this returns.
     send(&kernel, &message, SendFlags::empty())?;
     Ok(kernel)
