@@ -75,6 +75,7 @@ impl Health {
                 );
                 own.extend(problem.map(|problem| (*id, problem)));
             }
+            workers.version.note_sweep(states);
         }
         let before = self.reports.publish(own.clone());
         for worker in versions.iter().flat_map(|workers| workers.by_id.values()) {
@@ -110,7 +111,7 @@ impl Health {
             }
         });
         if has_changed {
-            version.changed.notify_waiters();
+            version.changed.send_replace(());
         }
         let has_state = models.iter().any(|model| model.has_state());
         let is_unauthorized = worker.is_unauthorized();

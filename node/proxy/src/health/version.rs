@@ -4,10 +4,11 @@ use super::state::{Event, State};
 use super::table::{HealthStates, Model, Table};
 use parking_lot::Mutex;
 use pontoon_proto::id::WorkerId;
+use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 #[derive(Debug, Default)]
@@ -17,8 +18,10 @@ pub(crate) struct VersionHealth {
     has_entries: AtomicBool,
     /// Requests a sweep, so that the reports show a change immediately.
     pub(super) sweep: Arc<Notify>,
-    /// Wakes all waiters if a worker has entered another state.
-    pub(crate) changed: Notify,
+    /// Notifies waiting opens that a worker has entered another state.
+    pub(crate) changed: watch::Sender<()>,
+    /// The states at the last sweep.
+    swept: Mutex<BTreeMap<Model, HealthStates>>,
 }
 
 impl VersionHealth {
@@ -69,7 +72,16 @@ impl VersionHealth {
         });
         if discriminant(&before) != discriminant(&after) {
             self.sweep.notify_one();
-            self.changed.notify_waiters();
+            self.changed.send_replace(());
+        }
+    }
+
+    /// Reports the changes that only time causes, such as a trial that becomes due.
+    pub(super) fn note_sweep(&self, states: BTreeMap<Model, HealthStates>) {
+        let mut swept = self.swept.lock();
+        if *swept != states {
+            *swept = states;
+            self.changed.send_replace(());
         }
     }
 

@@ -11,6 +11,7 @@ use pontoon_raft::directory::command::Owner;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// How long a counter without calls is kept, because other nodes compute deltas of its `begun`.
@@ -89,6 +90,7 @@ struct State {
     /// Since when users have waited for their limit at this node, by the hash of [`Counted::User`].
     waits: BTreeMap<[u8; 16], Instant>,
     waits_elsewhere: BTreeMap<NodeId, BTreeMap<[u8; 16], Instant>>,
+    waits_reported: watch::Sender<()>,
 }
 
 #[derive(Debug)]
@@ -181,6 +183,11 @@ impl Usage {
             .collect()
     }
 
+    /// Subscribes to the reports that may change [`Self::waits_elsewhere`].
+    pub(crate) fn waits_reported(&self) -> watch::Receiver<()> {
+        self.lock().waits_reported.subscribe()
+    }
+
     /// The count at all nodes.
     pub fn total(&self, of: Counted) -> u64 {
         let here = self.lock().own.get(&of).map_or(0, |count| count.now);
@@ -247,7 +254,11 @@ impl Usage {
                 let since = clock::now().checked_sub(Duration::from_millis(one.now.into()))?;
                 Some((one.id[..].try_into().ok()?, since))
             });
-        state.waits_elsewhere.insert(node, waits.collect());
+        let waits = BTreeMap::from_iter(waits);
+        if !waits.is_empty() || state.waits_elsewhere.contains_key(&node) {
+            state.waits_reported.send_replace(());
+        }
+        state.waits_elsewhere.insert(node, waits);
         state.waits_elsewhere.retain(|_, waits| !waits.is_empty());
         let said = told.into_iter().filter_map(|one| {
             let of = match one.of() {

@@ -7,6 +7,7 @@
 //! It tries a second region only after the first has rejected it or confirmed its cancel (H-13), or one call could get two workers.
 //! It is complete once its first tunnel is up; until then a client learns its id only from the response to a speculative call.
 
+mod changes;
 mod claims;
 mod http1;
 mod lines;

@@ -309,6 +309,7 @@ impl Sessions {
     /// Reconciles this node's sessions with a group's replica, in both directions.
     async fn reconcile(&self, region: RegionId, group: &Group<Directory>) {
         self.0.waiters.wake_all();
+        self.0.lines.wake_all();
         self.0.used_up.forget_before(RECONCILE);
         self.0.turnover.forget_unwatched();
 

@@ -1,16 +1,18 @@
 //! Holds the opens that no directory's queue can: their user is at the per-user limit, or only workers that they can't use have free
 //! slots.
 //!
-//! Each version has a [`Queue`], as for stateless calls. While that is not empty, a task serves it whenever a directory has changed.
+//! Each version has a [`Queue`], as for stateless calls. While that is not empty, a task serves it after each of its [`changes`].
 //! It also reports which users wait for their limit, so that the nodes take turns ([`crate::peer::slots_ceded`]).
 
 use super::Sessions;
+use super::changes;
 use super::placement::{Claimed, Placement, Site};
 use crate::admission::CallRequest;
 use crate::balance::queue::{Place, Queue, User, decrement};
 use crate::peer::{Counted, user_key};
 use crate::tunnel::CallKind;
-use futures::StreamExt as _;
+use futures::future::select_all;
+
 use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_net::tasks::{self, Kind};
@@ -18,15 +20,11 @@ use pontoon_proto::fault::Fault;
 use pontoon_proto::id::VersionId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tokio_stream::wrappers::WatchStream;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// The shortest time between two passes over a queue, because a directory may change thousands of times a second.
 const PAUSE: Duration = Duration::from_millis(10);
-
-/// The longest time, for changes of health and of the catalog.
-const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// The lines of each version that has waiting opens or claims.
 #[derive(Default)]
@@ -41,6 +39,17 @@ struct Waiting {
     accepted: BTreeMap<User, Instant>,
     /// The [`user_key`] of each wait that is reported to the other nodes.
     reported: BTreeSet<[u8; 16]>,
+    /// Wakes the version's task if an open has arrived or left, or a claim has ended.
+    changed: watch::Sender<()>,
+}
+
+impl Lines {
+    pub(in crate::session) fn wake_all(&self) {
+        self.0
+            .lock()
+            .values()
+            .for_each(|waiting| waiting.changed.send_replace(()));
+    }
 }
 
 impl Waiting {
@@ -75,6 +84,7 @@ impl Drop for Claim {
     fn drop(&mut self) {
         if let Some(waiting) = self.0.0.lines.0.lock().get_mut(&self.1) {
             decrement(&mut waiting.claims, self.2);
+            waiting.changed.send_replace(());
         }
     }
 }
@@ -86,6 +96,7 @@ impl Drop for InQueue<'_> {
     fn drop(&mut self) {
         if let Some(waiting) = self.0.0.lock().get_mut(&self.1) {
             waiting.queue.remove(self.2);
+            waiting.changed.send_replace(());
         }
     }
 }
@@ -158,6 +169,7 @@ impl Sessions {
             claims,
             accepted,
             reported,
+            ..
         } = waiting;
         let mut waits = BTreeMap::new();
         for (user, line, _) in queue.in_turn() {
@@ -208,15 +220,30 @@ impl Sessions {
         let place = waiting
             .queue
             .push(set, user, clock::now(), (request.clone(), turn));
+        waiting.changed.send_replace(());
         Ok(InQueue(&self.0.lines, version, place))
     }
 
     async fn serve_while_waiting(self, version: VersionId) {
         loop {
-            let groups = self.0.cluster.regions().into_iter();
-            let mut changes = futures::stream::select_all(
-                groups.map(|(_, group)| WatchStream::from_changes(group.changed())),
-            );
+            let (of_lines, versions) = {
+                let lines = self.0.lines.0.lock();
+                let Some(waiting) = lines.get(&version) else {
+                    return;
+                };
+                let firsts = waiting
+                    .queue
+                    .in_turn()
+                    .filter_map(|(_, line, _)| line.values().next());
+                let versions =
+                    firsts.flat_map(|call| call.item.0.versions.iter().map(|one| one.id));
+                (
+                    changes::next(waiting.changed.subscribe()),
+                    BTreeSet::from_iter(versions),
+                )
+            };
+            let of_peers = changes::next(self.0.limiter.usage.waits_reported());
+            let changed = select_all([of_lines, of_peers, self.next_change(versions.into_iter())]);
             self.serve_lines(version);
             {
                 let mut lines = self.0.lines.0.lock();
@@ -229,7 +256,7 @@ impl Sessions {
                     return;
                 }
             }
-            let _or_elapsed = timeout(PAUSE_MAX, changes.next()).await;
+            changed.await;
             sleep(PAUSE).await;
         }
     }

@@ -3,6 +3,7 @@
 //! If a slot becomes free in another region, or in another version that the call may use, the opens at the front of the queue
 //! move there. While opens wait, they keep their node's ranking of the workers current in the directory.
 
+use super::changes;
 use super::placement::{Site, SiteId};
 use super::turns::Turns;
 use super::{OpenGuard, RetryReason};
@@ -17,13 +18,13 @@ use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Binding, Command, EndReason, Ranking};
 use pontoon_raft::group::Group;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
-/// How often a queued open checks for a free slot elsewhere.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The shortest time between two checks of a queued open, because a directory may change thousands of times a second.
+const PAUSE: Duration = Duration::from_millis(250);
 
-/// The same interval for the first `FIRST` opens of a queue, which are the next to move.
-const POLL_INTERVAL_FIRST: Duration = Duration::from_millis(100);
+/// The same for the first `FIRST` opens of a queue, which are the next to move.
+const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const FIRST: usize = 16;
 
 /// How long an open must be at the front of its queue before it moves, plus one round trip. By then, the opens that were ahead
@@ -54,7 +55,7 @@ pub(super) enum Dequeued {
 struct Elsewhere {
     /// The number of free slots.
     free: usize,
-    /// Whether some have been free throughout [`PASSED_OVER`]. Polling alone would miss a slot that is taken and freed again.
+    /// Whether some have been free throughout [`PASSED_OVER`]. The checks alone would miss a slot that is taken and freed again.
     passed_over: bool,
     /// The longest round trip to the leader of one of `groups`.
     trip: Duration,
@@ -86,7 +87,10 @@ impl OpenGuard<'_> {
         let mut turns = Turns::default();
         let health = self.sessions.port().health.version(version);
         loop {
-            let health_changed = health.changed.notified();
+            let health_changed = changes::next(health.changed.subscribe());
+            let changed = self
+                .sessions
+                .next_change(request.versions.iter().map(|one| one.id));
             let state = self.group.state();
             if let Some(binding) = state.session(self.id).and_then(|session| session.binding()) {
                 return Ok(Dequeued::Bound(binding));
@@ -118,7 +122,7 @@ impl OpenGuard<'_> {
             let here = sites
                 .iter()
                 .find(|site| site.region == region && site.version.id == version);
-            here.inspect(|site| self.update_ranking(site, &state));
+            let is_ranking_outdated = here.is_some_and(|site| self.update_ranking(site, &state));
             let Elsewhere {
                 free,
                 passed_over,
@@ -152,8 +156,8 @@ impl OpenGuard<'_> {
             // The directory would use its failed workers, because it has no others.
             let has_failed = here.is_some_and(|site| !site.works() && state.has_worker(version))
                 && sites.iter().any(Site::works);
-            let is_trial = here.is_some_and(Site::has_trial)
-                && self.sessions.0.trials.is_due(&(region, version));
+            let has_trial = here.is_some_and(Site::has_trial);
+            let is_trial = has_trial && self.sessions.0.trials.is_due(&(region, version));
             // A new open passes a queue that waits for another node's ranking.
             let is_blocked =
                 state.is_blocked(version) && here.is_some_and(|site| site.free_slots() > 0);
@@ -180,24 +184,35 @@ impl OpenGuard<'_> {
                 self.cancel(request, RetryReason::NoSlot).await?;
                 return Ok(faster.map_or(Dequeued::Retry, Dequeued::Move));
             }
-            let nap = if state.is_among_first(self.id, FIRST) {
-                POLL_INTERVAL_FIRST
+            let pause = if state.is_among_first(self.id, FIRST) {
+                PAUSE_FIRST
             } else {
-                POLL_INTERVAL
+                PAUSE
             };
-            let nap = nap.min(check - now);
+            // In these states, the mere passing of time may move the open. That includes the rate limit of another version.
+            let is_limited =
+                self.others(&sites).count() + usize::from(here.is_some()) < sites.len();
+            let is_timed = free > 0 || is_blocked || has_trial || is_ranking_outdated || is_limited;
+            drop((sites, state));
+            let next_check = async {
+                if !is_timed {
+                    changed.await;
+                }
+                sleep_until(now + pause).await;
+            };
             if let Some(waiter) = &self.waiter {
                 tokio::select! {
                     biased;
-                    _ = waiter.woken(nap) => {}
+                    () = waiter.woken(check - now) => {}
                     () = health_changed => {}
+                    () = next_check => {}
                 }
             }
         }
     }
 
-    /// Proposes this node's ranking, if the directory has another one.
-    fn update_ranking(&self, site: &Site, state: &Directory) {
+    /// Proposes this node's ranking, if the directory has another one. Returns whether it has.
+    fn update_ranking(&self, site: &Site, state: &Directory) -> bool {
         let sessions = &self.sessions.0;
         let version = site.version.id;
         let node = sessions.cluster.at().node;
@@ -222,6 +237,7 @@ impl OpenGuard<'_> {
                     .await;
             });
         }
+        is_outdated
     }
 
     fn is_here(&self, site: &Site) -> bool {
