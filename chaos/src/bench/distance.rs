@@ -12,6 +12,7 @@ use crate::cluster::pontoon::program;
 use crate::cluster::world::World;
 use crate::error::Error;
 use crate::net::Ports;
+use crate::scenario::Survive;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use pontoon_net::clock;
@@ -72,6 +73,8 @@ struct Row {
     rtt_ms: u64,
     /// Medians, in the order of [`STEPS`].
     calls_ms: [f64; STEPS.len()],
+    /// The first of those with `survive zone`, where no other region votes.
+    zone_call_ms: f64,
     /// Throughput of one stream of echoed 64 KiB messages, without Pontoon. The next field is the same through Pontoon.
     straight_mb_per_second: f64,
     mb_per_second: f64,
@@ -113,7 +116,7 @@ pub async fn run(options: &Options) -> Result<String, Error> {
 async fn measure(options: &Options, rtt_ms: u64) -> Result<Row, Error> {
     let home = options.common.home()?;
     let program = program(options.common.pontoon.clone())?;
-    let world = World::start(&home, &program, &plan(Duration::from_millis(rtt_ms))).await?;
+    let mut world = World::start(&home, &program, &plan(Duration::from_millis(rtt_ms))).await?;
     let near = endpoint(&world, 0)?;
     let far = endpoint(&world, 1)?;
     let mut took: [Vec<f64>; STEPS.len()] = std::array::from_fn(|_| Vec::new());
@@ -146,8 +149,18 @@ async fn measure(options: &Options, rtt_ms: u64) -> Result<Row, Error> {
             mib,
         });
     }
+    world.move_voters(0, Survive::Zone).await?;
+    let mut in_zone = Vec::new();
+    for _ in 0..options.rounds {
+        let (us, _) = Caller::join(&near, None)
+            .await?
+            .call_timed(&load::message(16))
+            .await?;
+        in_zone.push(f64::from(us) / 1e3);
+    }
     Ok(Row {
         rtt_ms,
+        zone_call_ms: median(in_zone),
         calls_ms: took.map(median),
         straight_mb_per_second,
         mb_per_second,
@@ -243,9 +256,15 @@ impl Figures {
                 rtt => format!("{ms:.1} ({:.1})", ms / rtt as f64),
             };
             let first = [row.rtt_ms.to_string()].into_iter();
-            first.chain(row.calls_ms.iter().map(trips)).collect()
+            first
+                .chain(row.calls_ms.iter().chain([&row.zone_call_ms]).map(trips))
+                .collect()
         });
-        let heads: Vec<&str> = ["round trip, ms"].into_iter().chain(STEPS).collect();
+        let heads: Vec<&str> = ["round trip, ms"]
+            .into_iter()
+            .chain(STEPS)
+            .chain(["first call, survive zone"])
+            .collect();
         text += "\nmilliseconds (round trips)\n";
         text += &report::table(&heads, &calls.collect::<Vec<_>>());
         let streams = self.rows.iter().map(|row| {

@@ -254,15 +254,15 @@ fn goals(rows: &[Row], changes: &[steady::Changes]) -> Vec<Goal> {
     let mut goals = Vec::new();
     if let Some(ours) = rows.iter().find(|row| row.system == "pontoon") {
         goals.extend([
-            Goal::at_most("P-11", "median, seconds", ours.median_ms / 1e3, 0.6),
-            Goal::at_most("P-11", "p90, seconds", ours.p90_ms / 1e3, 1.0),
+            Goal::at_most("failover", "median, seconds", ours.median_ms / 1e3, 0.6),
+            Goal::at_most("failover", "p90, seconds", ours.p90_ms / 1e3, 1.0),
         ]);
     }
     goals.extend(changes.iter().map(|seen| {
         let minutes = seen.minutes;
         let clients = seen.clients;
         let what = format!("leader changes in {minutes} min, {clients} clients");
-        Goal::at_most("P-11", what, seen.changes as f64, 0.0)
+        Goal::at_most("failover", what, seen.changes as f64, 0.0)
     }));
     goals
 }

@@ -312,13 +312,13 @@ fn goals(rows: &[Row]) -> Vec<Goal> {
         if let (Some(ours), Some(theirs)) = (find("pontoon", 256), find(other, 256)) {
             let what = format!("writes/s at 256 clients / {other}");
             let value = ours.per_second / theirs.per_second;
-            goals.push(Goal::at_least("P-5", what, value, least));
+            goals.push(Goal::at_least("opens", what, value, least));
         }
     }
     if let (Some(ours), Some(theirs)) = (find("pontoon", 1), find("nats", 1)) {
         let what = "p50 at 1 client / nats";
         let value = ours.p50_us / theirs.p50_us;
-        goals.push(Goal::at_most("P-5", what, value, 1.0));
+        goals.push(Goal::at_most("opens", what, value, 1.0));
     }
     goals
 }

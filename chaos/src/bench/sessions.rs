@@ -202,13 +202,13 @@ fn goals(rows: &[Row], disk: Disk) -> Vec<Goal> {
     let open = p50(Step::Open) - syncs;
     let slow_open = ms(rows[Step::Open as usize].p99_us);
     let mut goals = vec![
-        Goal::at_most("P-6", "open, p50 ms beyond 2 fdatasync", open, 1.5),
-        Goal::at_most("P-6", "open, p99 ms", slow_open, 25.0),
+        Goal::at_most("open", "open, p50 ms beyond 2 fdatasync", open, 1.5),
+        Goal::at_most("open", "open, p99 ms", slow_open, 25.0),
     ];
     for (step, which) in [(Step::Here, "first"), (Step::Again, "later")] {
         let what = format!("{which} resume at the same node, p50 ms beyond a call");
         let added = p50(step) - p50(Step::Pinned);
-        goals.push(Goal::at_most("P-7", what, added, 0.3));
+        goals.push(Goal::at_most("resume", what, added, 0.3));
     }
     for (step, which) in [
         (Step::Elsewhere, "elsewhere"),
@@ -216,7 +216,7 @@ fn goals(rows: &[Row], disk: Disk) -> Vec<Goal> {
     ] {
         let what = format!("resume {which}, p50 ms beyond a call and a dial");
         let added = p50(step) - p50(Step::Pinned) - p50(Step::Dial);
-        goals.push(Goal::at_most("P-7", what, added, 1.0));
+        goals.push(Goal::at_most("resume", what, added, 1.0));
     }
     goals
 }

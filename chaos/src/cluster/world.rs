@@ -265,15 +265,17 @@ impl World {
                 window_max_ms: Some(window.max(300_000)),
                 ..Default::default()
             },
-            Workers::Stateless | Workers::Openai => pb::VersionPolicy {
+            Workers::Stateless => pb::VersionPolicy {
                 slots: plan.slots,
                 stateless: true,
-                api: if plan.workers == Workers::Openai {
-                    "openai"
-                } else {
-                    ""
-                }
-                .to_owned(),
+                ..Default::default()
+            },
+            // The flags of the README.
+            Workers::Openai => pb::VersionPolicy {
+                slots: plan.slots,
+                stateless: true,
+                api: "openai".to_owned(),
+                models: vec!["auto".to_owned()],
                 ..Default::default()
             },
         };

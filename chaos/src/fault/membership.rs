@@ -123,7 +123,7 @@ impl World {
     }
 
     /// Sets the failure that a region's directory must tolerate, and waits until its voters have moved.
-    pub(super) async fn move_voters(
+    pub(crate) async fn move_voters(
         &mut self,
         region: usize,
         survive: Survive,

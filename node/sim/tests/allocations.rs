@@ -76,7 +76,7 @@ fn count(path: Path) -> [u64; 2] {
 }
 
 #[test]
-fn p_1_a_call_allocates_a_small_number_of_times_that_does_not_grow() {
+fn call_allocates_a_small_number_of_times_that_does_not_grow() {
     // The first run of a process also initializes its statics.
     simulate(1, async |sim| make_calls(sim, Path::Session, 1).await);
     let [baseline, _] = count(Path::Baseline);

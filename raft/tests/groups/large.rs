@@ -30,10 +30,10 @@ const AT: NodeBoot = NodeBoot {
 /// Number of concurrent proposals.
 const LANES: u64 = 32;
 
-/// Maximum CPU time for applying one command (P-9).
+/// Maximum CPU time for applying one command.
 const APPLY_MAX: Duration = Duration::from_millis(50);
 
-/// Maximum time from a restart until the node serves again (P-9).
+/// Maximum time from a restart until the node serves again.
 const READY_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum extra memory while a snapshot is written, regardless of the state's size: a chunk, its frame, and the tree nodes
@@ -327,12 +327,12 @@ async fn lives_through_a_snapshot_and_a_restart(count: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p_9_snapshot_does_not_stall_apply_and_restart_takes_seconds() {
+async fn scale_snapshot_does_not_stall_apply_and_restart_takes_seconds() {
     lives_through_a_snapshot_and_a_restart(50_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes a minute and a gigabyte, and prints figures"]
-async fn p_9_a_million_sessions_live_through_a_snapshot_and_a_restart() {
+async fn scale_million_sessions_live_through_a_snapshot_and_a_restart() {
     lives_through_a_snapshot_and_a_restart(1_000_000).await;
 }

@@ -95,15 +95,20 @@ pub(super) fn goals(rows: &[Connections]) -> Vec<Goal> {
         };
         let rate = |row: &Connections, with, least| {
             let what = format!("connections/s {with} a session / direct, concurrency {at_once}");
-            Goal::at_least("P-12", what, row.per_second / direct.per_second, least)
+            Goal::at_least(
+                "connections",
+                what,
+                row.per_second / direct.per_second,
+                least,
+            )
         };
         if let Some(row) = find("pontoon") {
             goals.extend([rate(row, "with", 0.17), rate(row, "with", 0.3).aim()]);
             let what = format!("CPU ms of node and sidecar per session, concurrency {at_once}");
-            goals.push(Goal::at_most("P-6", what, row.cpu_us / 1e3, 2.0));
+            goals.push(Goal::at_most("open", what, row.cpu_us / 1e3, 2.0));
             // The extra 0.1 allows for ticks, and for each `Leave` that no `Open` followed within 5 ms.
             let what = format!("log entries per session, concurrency {at_once}");
-            goals.push(Goal::at_most("P-6", what, row.entries, 1.1));
+            goals.push(Goal::at_most("open", what, row.entries, 1.1));
             goals.extend(find(BASELINE).map(|baseline| against_baseline(row, baseline)));
         }
         goals.extend(find("pontoon, stateless").map(|row| rate(row, "without", 0.4)));
@@ -117,11 +122,11 @@ fn against_baseline(ours: &Connections, baseline: &Connections) -> Goal {
     match ours.at_once {
         1 => {
             let ratio = ours.cpu_us / baseline.cpu_us;
-            Goal::at_most("P-6", what("CPU per session"), ratio, 0.85)
+            Goal::at_most("open", what("CPU per session"), ratio, 0.85)
         }
         _ => {
             let ratio = ours.per_second / baseline.per_second;
-            Goal::at_least("P-12", what("sessions/s"), ratio, 1.1)
+            Goal::at_least("connections", what("sessions/s"), ratio, 1.1)
         }
     }
 }

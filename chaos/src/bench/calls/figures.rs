@@ -32,13 +32,13 @@ impl Figures {
             if let Some(baseline) = beside(&self.cost, ours, BASELINE) {
                 let what = format!("CPU, node + sidecar / baseline, {}", ours.load);
                 let value = (ours.cpu_us + ours.second_us) / (baseline.cpu_us + baseline.second_us);
-                goals.push(Goal::at_most("P-1", what, value, 1.1));
+                goals.push(Goal::at_most("cost", what, value, 1.1));
             }
             if ours.load.bytes >= LARGE
                 && let Some(haproxy) = beside(&self.cost, ours, "haproxy")
             {
                 let what = format!("CPU, node / haproxy, {}", ours.load);
-                goals.push(Goal::at_most("P-1", what, ours.cpu_us / haproxy.cpu_us, 0.6).aim());
+                goals.push(Goal::at_most("cost", what, ours.cpu_us / haproxy.cpu_us, 0.6).aim());
             }
         }
         goals
@@ -60,12 +60,12 @@ impl Figures {
                 let p50 = (ours.p50_us - direct.p50_us) / (chain.p50_us - direct.p50_us);
                 // Tail latencies are too noisy to subtract from each other, so both are relative to the direct median.
                 let p99 = (ours.p99_us - direct.p50_us) / (chain.p99_us - direct.p50_us);
-                goals.push(Goal::at_most("P-2", of("p50"), p50, 1.3));
-                goals.push(Goal::at_most("P-2", of("p99"), p99, 2.0));
+                goals.push(Goal::at_most("latency", of("p50"), p50, 1.3));
+                goals.push(Goal::at_most("latency", of("p99"), p99, 2.0));
             }
             let added = (ours.p50_us - direct.p50_us) / 1e3;
             let what = format!("added p50 latency, ms, {}", ours.load);
-            goals.push(Goal::at_most("P-2", what, added, 0.2).aim());
+            goals.push(Goal::at_most("latency", what, added, 0.2).aim());
         }
         goals
     }
@@ -75,7 +75,7 @@ impl Figures {
         let goal = |name: &str, least| {
             let what = format!("throughput / {name}");
             let value = find("pontoon")?.mb_per_second / find(name)?.mb_per_second;
-            Some(Goal::at_least("P-3", what, value, least))
+            Some(Goal::at_least("stream", what, value, least))
         };
         let required = goal("forwarder + tcp copy", 1.0).into_iter();
         required.chain(goal("direct", 0.76).map(Goal::aim))
@@ -88,7 +88,7 @@ impl Figures {
             let bytes = ours.load.bytes;
             let what = format!("CPU, node / nginx, HTTP/1.1, {bytes} B");
             let value = ours.cpu_us / beside(&self.http1, ours, "nginx")?.cpu_us;
-            let goal = |most| Goal::at_most("P-13", &what, value, most);
+            let goal = |most| Goal::at_most("http1", &what, value, most);
             Some([goal(1.2), goal(1.0).aim()])
         });
         goals.flatten()

@@ -78,15 +78,21 @@ pub(super) fn goals(rows: &[Memory]) -> Vec<Goal> {
     };
     let of_bare = |which: &str, kib: f64, most| {
         let what = format!("memory, {which} connection / idle connection of a bare server");
-        Goal::at_most("P-4", what, kib / bare.idle_kib, most)
+        Goal::at_most("memory", what, kib / bare.idle_kib, most)
     };
     vec![
         of_bare("idle", ours.idle_kib, 1.15),
         of_bare("session", ours.called_kib, 2.5),
-        Goal::at_most("P-4", "KiB, idle", ours.idle_kib, 8.0).aim(),
-        Goal::at_most("P-4", "KiB, with session and tunnel", ours.called_kib, 32.0).aim(),
+        Goal::at_most("memory", "KiB, idle", ours.idle_kib, 8.0).aim(),
         Goal::at_most(
-            "P-4",
+            "memory",
+            "KiB, with session and tunnel",
+            ours.called_kib,
+            32.0,
+        )
+        .aim(),
+        Goal::at_most(
+            "memory",
             "KiB, with session and tunnel, TLS",
             tls.called_kib,
             80.0,

@@ -122,19 +122,19 @@ pub struct Figures {
     pub span_ms: u64,
     /// Number of connections in the open loop.
     pub connections: u32,
-    /// CPU time per unary call (P-1).
+    /// CPU time per unary call.
     pub cost: Vec<Cost>,
-    /// Latency (P-2).
+    /// Latency.
     pub latency: Vec<Latency>,
-    /// Calls per second with a new connection for each call (P-12).
+    /// Calls per second with a new connection for each call.
     pub connections_with_a_call: Vec<Connections>,
-    /// Throughput of a stream (P-3).
+    /// Throughput of a stream.
     pub stream: Vec<Stream>,
-    /// Memory per connection (P-4).
+    /// Memory per connection.
     pub memory: Vec<Memory>,
-    /// CPU time per call over HTTP/1.1 (P-13).
+    /// CPU time per call over HTTP/1.1.
     pub http1: Vec<Cost>,
-    /// The cost of many concurrent slow streams (P-4).
+    /// The cost of many concurrent slow streams.
     pub tokens: Vec<Tokens>,
     /// The goals.
     pub goals: Vec<Goal>,

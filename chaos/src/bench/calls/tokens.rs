@@ -126,6 +126,6 @@ pub(super) fn goals(rows: &[Tokens]) -> impl Iterator<Item = Goal> {
             row.answers, row.protocol
         );
         let most = if row.protocol == HTTP1 { 100.0 } else { 16.0 };
-        Goal::at_most("P-4", what, row.node_kib, most)
+        Goal::at_most("memory", what, row.node_kib, most)
     })
 }

@@ -19,12 +19,12 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::sleep;
 
-/// The operations, each with its goal: the maximum ratio to release 0.4.0.
+/// The operations, each with its goal: the maximum ratio to release 0.5.0.
 const OPERATIONS: [(&str, f64); 4] = [
-    ("OpenAI request", 1.05),
+    ("OpenAI request", 0.7),
     ("token", 1.05),
     ("gRPC call", 1.05),
-    ("prompt of 200 KB", 1.1),
+    ("prompt of 200 KB", 1.05),
 ];
 
 /// A line of the large prompt.

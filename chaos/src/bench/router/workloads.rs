@@ -13,8 +13,9 @@ pub(super) struct Workload {
     pub(super) slots: u32,
     /// The number of conversations that begin per minute.
     per_minute: u32,
-    /// The size of a system prompt that all share.
+    /// The size of a system prompt, and the number of different ones.
     shared_bytes: usize,
+    documents: u64,
     message_bytes: Range<u64>,
     turns: Range<u64>,
     pause_ms: Range<u64>,
@@ -27,13 +28,14 @@ const CHATS: Workload = Workload {
     slots: 32,
     per_minute: 50,
     shared_bytes: 0,
+    documents: 1,
     message_bytes: 200..6_000,
     turns: 3..12,
     pause_ms: 1_000..3_000,
     models: 1,
 };
 
-pub(super) const ALL: [Workload; 5] = [
+pub(super) const ALL: [Workload; 6] = [
     CHATS,
     Workload {
         name: "coding agents",
@@ -48,6 +50,15 @@ pub(super) const ALL: [Workload; 5] = [
         name: "single calls",
         per_minute: 240,
         shared_bytes: 16_000,
+        turns: 1..2,
+        ..CHATS
+    },
+    Workload {
+        name: "shared documents",
+        per_minute: 180,
+        shared_bytes: 60_000,
+        documents: 24,
+        message_bytes: 100..1_000,
         turns: 1..2,
         ..CHATS
     },
@@ -82,9 +93,10 @@ impl Workload {
             content,
         };
         let conversation = |_| {
+            let document = format!("{} ", draw(&(0..self.documents)));
             let mut chat = Chat {
                 model: MODELS[draw(&(0..self.models)) as usize].to_owned(),
-                messages: vec![message("system", "s".repeat(1 + self.shared_bytes))],
+                messages: vec![message("system", document + &"s".repeat(self.shared_bytes))],
                 max_tokens: 0,
                 stream: true,
             };

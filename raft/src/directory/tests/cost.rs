@@ -142,13 +142,13 @@ fn lookups(counts: &[u64]) {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "a figure of the release build")]
-fn p_8_a_lookup_takes_less_than_2_us() {
+fn scale_lookup_takes_less_than_2_us() {
     lookups(&[1_000, 10_000, 100_000]);
 }
 
 #[test]
 #[ignore = "takes half a minute and half a gigabyte"]
-fn p_8_a_lookup_takes_less_than_2_us_up_to_a_million_sessions() {
+fn scale_lookup_takes_less_than_2_us_up_to_a_million_sessions() {
     lookups(&[1_000, 10_000, 100_000, 1_000_000]);
 }
 
@@ -169,20 +169,20 @@ fn alone(test: &str, sessions: u64) {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "a figure of the release build")]
-fn p_9_a_session_takes_at_most_500_bytes_in_any_state() {
+fn scale_session_takes_at_most_500_bytes_in_any_state() {
     alone("sessions_that_were_left_cleanly", 100_000);
     alone("sessions_whose_node_was_lost", 100_000);
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "a figure of the release build")]
-fn p_9_a_snapshot_is_written_and_read_in_a_bounded_time() {
+fn scale_snapshot_is_written_and_read_in_a_bounded_time() {
     alone("sessions_that_came_by_a_snapshot", 50_000);
 }
 
 #[test]
 #[ignore = "takes minutes and half a gigabyte, and prints figures"]
-fn p_9_a_million_sessions_cost() {
+fn scale_million_sessions_cost() {
     alone("sessions_that_were_left_cleanly", 1_000_000);
     alone("sessions_whose_node_was_lost", 1_000_000);
     alone("sessions_that_came_by_a_snapshot", 1_000_000);

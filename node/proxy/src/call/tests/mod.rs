@@ -14,7 +14,7 @@ use std::pin::Pin;
 
 /// Every call in flight keeps its future: 60 MB for 10,000 streams of an LLM.
 #[test]
-fn p_4_the_state_of_a_call_is_small() {
+fn state_of_a_call_is_small() {
     fn size<A, B, C, D, E, F>(_serve: impl Fn(A, B, C, D, E) -> Pin<Box<F>>) -> usize {
         size_of::<F>()
     }
