@@ -145,8 +145,6 @@ impl Worker {
 }
 
 async fn connection(worker: Worker, routes: Routes, stream: TcpStream) {
-    // Sends small responses immediately. A failure only adds latency.
-
     let service =
         hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| {
             let worker = worker.clone();

@@ -52,12 +52,13 @@ impl Health {
             versions.retain(|_, workers| {
                 workers.by_id.retain(|id, worker| {
                     let is_needed = worker.prune() || Arc::strong_count(worker) > 1;
-                    if !is_needed {
-                        workers.version.update(|table| table.unhealthy.remove(id));
+                    if !is_needed && workers.version.update(|table| table.unhealthy.remove(id)) {
+                        workers.version.changed.send_replace(());
                     }
                     is_needed
                 });
                 Arc::strong_count(&workers.version) > 1
+                    || workers.version.changed.receiver_count() > 0
             });
             versions.values().cloned().collect()
         };

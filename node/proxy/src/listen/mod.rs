@@ -142,7 +142,6 @@ async fn accept<J: SessionService>(
             cx.counters.closed(CloseReason::TooMany);
             continue;
         };
-
         let number = NUMBER.with(|next| next.fetch_add(1, Ordering::Relaxed));
         let cx = cx.clone();
         let draining = draining.clone();

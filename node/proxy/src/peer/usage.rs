@@ -299,7 +299,10 @@ impl Usage {
         let mut state = self.lock();
         state.forget_idle();
         state.others.retain(|node, _| is_member(node));
-        state.waits_elsewhere.retain(|node, _| is_member(node));
+        if !state.waits_elsewhere.keys().all(&is_member) {
+            state.waits_elsewhere.retain(|node, _| is_member(node));
+            state.waits_reported.send_replace(());
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -28,6 +28,7 @@ impl Sessions {
         let mut changes = vec![
             next(cluster.catalog().changed()),
             next(cluster.region_begun()),
+            next(self.0.turnover.counted.subscribe()),
         ];
         for (_, group) in cluster.regions() {
             changes.extend([next(group.changed()), next(group.connection())]);

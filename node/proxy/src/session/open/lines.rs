@@ -12,7 +12,6 @@ use crate::balance::queue::{Place, Queue, User, decrement};
 use crate::peer::{Counted, user_key};
 use crate::tunnel::CallKind;
 use futures::future::select_all;
-
 use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_net::tasks::{self, Kind};
@@ -169,7 +168,7 @@ impl Sessions {
             claims,
             accepted,
             reported,
-            ..
+            changed,
         } = waiting;
         let mut waits = BTreeMap::new();
         for (user, line, _) in queue.in_turn() {
@@ -187,6 +186,10 @@ impl Sessions {
                 let current = versions.filter(|version| !self.is_limit_stale(*version, user));
                 waits.extend(current.map(|version| (user_key(version, user), since)));
             }
+        }
+        // A reported wait may cede fewer slots to other nodes.
+        if waits.keys().any(|key| !reported.contains(key)) {
+            changed.send_replace(());
         }
         reported.extend(waits.keys());
         reported.retain(|key| {

@@ -10,28 +10,36 @@ use pontoon_proto::id::RequestId;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
+use tokio::sync::watch;
 
 /// How many times sooner another queue must serve an open. The open loses its place, and both estimates are rough.
 const ADVANTAGE: usize = 2;
 
 /// Counts the sessions that end at each site, while an open watches it.
 #[derive(Default)]
-pub(in crate::session) struct Turnover(Mutex<BTreeMap<SiteId, Weak<AtomicUsize>>>);
+pub(in crate::session) struct Turnover {
+    counts: Mutex<BTreeMap<SiteId, Weak<AtomicUsize>>>,
+    /// A directory publishes its change before the end is counted.
+    pub(super) counted: watch::Sender<()>,
+}
 
 impl Turnover {
     pub(in crate::session) fn count(&self, site: SiteId) {
-        if let Some(count) = self.0.lock().get(&site).and_then(Weak::upgrade) {
+        if let Some(count) = self.counts.lock().get(&site).and_then(Weak::upgrade) {
             count.fetch_add(1, Ordering::Relaxed);
+            self.counted.send_replace(());
         }
     }
 
     pub(in crate::session) fn forget_unwatched(&self) {
-        self.0.lock().retain(|_, count| count.strong_count() > 0);
+        self.counts
+            .lock()
+            .retain(|_, count| count.strong_count() > 0);
     }
 
     /// The counter of a site, and its current value.
     fn watch(&self, site: SiteId) -> (Arc<AtomicUsize>, usize) {
-        let mut counts = self.0.lock();
+        let mut counts = self.counts.lock();
         let count = counts
             .get(&site)
             .and_then(Weak::upgrade)
