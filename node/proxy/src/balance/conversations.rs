@@ -7,7 +7,6 @@ use super::recent::Recent;
 use crate::llm::prefix::Prefixes;
 use pontoon_proto::id::WorkerId;
 use std::collections::BTreeMap;
-use uuid::Uuid;
 
 /// A history of this many bytes is worth waiting behind one more call.
 const BYTES_PER_CALL: u32 = 16 << 10;
@@ -78,10 +77,11 @@ pub(super) struct Conversations {
 }
 
 impl Conversations {
+    /// `open` are the workers that take calls, sorted.
     pub(super) fn order(
         &self,
         conversation: Conversation,
-        is_open: impl Fn(WorkerId) -> bool,
+        open: impl Iterator<Item = WorkerId> + Clone,
     ) -> Order {
         let Conversation { key, slack, .. } = conversation;
         Order::Conversation {
@@ -93,9 +93,7 @@ impl Conversations {
             } else {
                 slack
             },
-            cached: self
-                .longest_match(conversation, is_open)
-                .unwrap_or_default(),
+            cached: self.longest_match(conversation, open).unwrap_or_default(),
         }
     }
 
@@ -103,16 +101,16 @@ impl Conversations {
     fn longest_match(
         &self,
         conversation: Conversation,
-        is_open: impl Fn(WorkerId) -> bool,
+        open: impl Iterator<Item = WorkerId> + Clone,
     ) -> Option<Cached> {
         let mut keys = conversation
             .prefix_keys()
             .filter(|_| conversation.is_first_turn);
         keys.find_map(|(bytes, key)| {
-            let all = self
-                .prefixes
-                .keys_in((key, WorkerId(Uuid::nil()))..=(key, WorkerId(Uuid::max())));
-            let workers = Vec::from_iter(all.map(|(_, id)| id).filter(|id| is_open(*id)));
+            let workers = Vec::from_iter(
+                open.clone()
+                    .filter(|id| self.prefixes.get((key, *id)).is_some()),
+            );
             (!workers.is_empty()).then(|| Cached {
                 workers,
                 slack: (bytes / BYTES_PER_CALL).min(SLACK_MAX),

@@ -191,11 +191,11 @@ impl<T> Pool<T> {
             Preference {
                 conversation: Some(conversation),
                 ..
-            } if self.has_several_workers() => self.conversations.order(conversation, |id| {
-                self.workers
-                    .get(&id)
-                    .is_some_and(|worker| worker.known.open)
-            }),
+            } if self.has_several_workers() => {
+                let open = self.workers.iter().filter(|(_, worker)| worker.known.open);
+                self.conversations
+                    .order(conversation, open.map(|(id, _)| *id))
+            }
             _ => Order::LeastBusy(random),
         }
     }

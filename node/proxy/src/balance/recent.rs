@@ -2,7 +2,6 @@
 
 use super::queue::User;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 
 /// The number of entries: about 2 MiB.
 const ENTRIES_MAX: usize = 16_384;
@@ -34,10 +33,6 @@ impl<K, V> Default for Recent<K, V> {
 impl<K: Copy + Ord, V: Copy> Recent<K, V> {
     pub(super) fn get(&self, key: K) -> Option<V> {
         self.values.get(&key).map(|(value, _)| *value)
-    }
-
-    pub(super) fn keys_in(&self, range: RangeInclusive<K>) -> impl Iterator<Item = K> {
-        self.values.range(range).map(|(key, _)| *key)
     }
 
     pub(super) fn insert(&mut self, user: User, key: K, value: V) {

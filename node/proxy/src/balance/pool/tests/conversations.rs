@@ -131,7 +131,7 @@ fn question(owner: u8, number: u32, (byte, kib): (u8, usize)) -> Need {
     let prefixes = Prefixes::new(&text, &PrefixHasher::default());
     let mut need = plain();
     need.preference.conversation = Some(Conversation::new(
-        user(1, owner.into()),
+        user(1, owner),
         [0, number],
         None,
         prefixes,
