@@ -104,6 +104,8 @@ struct Forwarder<'a, 'p, J: SessionService> {
     progress: &'a mut Progress<'p>,
     /// The worker's response contains its version's session header.
     is_session_issued: bool,
+    /// The call's credential is in `authorization`.
+    is_authorization: bool,
 }
 
 pub(super) async fn run<J: SessionService>(
@@ -117,6 +119,7 @@ pub(super) async fn run<J: SessionService>(
         call,
         progress,
         is_session_issued: false,
+        is_authorization: request_head::is_authorization(&call.parts.headers, prepared.source),
     };
     let ending = {
         let forward = pin!(forwarder.forward(exchange, prepared));
@@ -417,8 +420,7 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
         let has_server_key =
             request_head::add_server_key(&mut request, stream.overrides(), replaces);
         exchange.has_own_key = !has_server_key
-            && (info.forward_credentials
-                || !request_head::is_authorization(&parts.headers, prepared.source))
+            && (info.forward_credentials || !self.is_authorization)
             && parts.headers.contains_key(AUTHORIZATION);
         if let Some(header) = prepared.terms.interfaces.session_header(version) {
             envelope::unwrap(request.headers_mut(), header, prepared.located.envelope_key)
@@ -554,7 +556,7 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
             // A worker behind a browser link doesn't know that its users are authenticated.
             if sets_cookie || prepared.source == CredentialSource::Cookie {
                 caching::keep_private(headers);
-            } else if !request_head::is_authorization(&self.call.parts.headers, prepared.source) {
+            } else if !self.is_authorization {
                 caching::keep_private_unless_shared(headers);
             }
         }

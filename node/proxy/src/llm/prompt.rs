@@ -52,37 +52,34 @@ pub(crate) enum Field {
     Content(Shape),
     Role,
     Type,
-    Text,
+    /// With the offset of its value in the body.
+    Text(usize),
     Other,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
-    String,
+    /// With the offset of its opening quote in the body.
+    String(usize),
     Array,
 }
 
 impl Field {
     /// `name` is a key that the parser has just read from `body`.
     pub(crate) fn of(body: &[u8], name: &str) -> Self {
-        let string = |field| {
-            move |shape| {
-                if shape == Shape::String {
-                    field
-                } else {
-                    Field::Other
-                }
-            }
-        };
         let shape = || Shape::after(body, name);
+        let string = || match shape()? {
+            Shape::String(at) => Some(at),
+            Shape::Array => None,
+        };
         let field = match name {
             "system" | "instructions" => shape().map(Field::System),
             "messages" | "input" => shape().map(Field::Messages),
             "content" => shape().map(Field::Content),
-            "prompt_cache_key" => shape().map(string(Field::CacheKey)),
-            "role" => shape().map(string(Field::Role)),
-            "type" => shape().map(string(Field::Type)),
-            "text" => shape().map(string(Field::Text)),
+            "prompt_cache_key" => string().and(Some(Field::CacheKey)),
+            "role" => string().and(Some(Field::Role)),
+            "type" => string().and(Some(Field::Type)),
+            "text" => string().map(Field::Text),
             _ => None,
         };
         field.unwrap_or(Field::Other)
@@ -95,8 +92,9 @@ impl Shape {
     fn after(body: &[u8], key: &str) -> Option<Self> {
         let end = key.as_ptr().addr().checked_sub(body.as_ptr().addr())? + key.len();
         let colon = body.get(end + 1..)?.trim_ascii_start();
-        match colon.strip_prefix(b":")?.trim_ascii_start().first()? {
-            b'"' => Some(Shape::String),
+        let value = colon.strip_prefix(b":")?.trim_ascii_start();
+        match value.first()? {
+            b'"' => Some(Shape::String(body.len() - value.len())),
             b'[' => Some(Shape::Array),
             _ => None,
         }
@@ -134,7 +132,7 @@ impl PromptReader {
     ) -> Result<(), A::Error> {
         match field {
             Field::System(shape) => self.system.add_content(body, shape, from)?,
-            Field::Messages(Shape::String) => self.messages.add(from.next_value()?),
+            Field::Messages(Shape::String(at)) => self.messages.add(&body[at..], from)?,
             Field::Messages(Shape::Array) => from.next_value_seed(Any(Messages(body, self)))?,
             Field::CacheKey => {
                 let key: &RawValue = from.next_value()?;
@@ -170,14 +168,17 @@ impl<T, F: FnOnce(&str) -> T> Visitor<'_> for Text<F> {
 }
 
 impl Texts {
-    fn add(&mut self, text: &RawValue) {
-        let mut text = text.get();
+    /// Adds the next value, which is the string that `rest` begins with.
+    fn add<'de, A: MapAccess<'de>>(&mut self, rest: &[u8], from: &mut A) -> Result<(), A::Error> {
+        from.next_value::<IgnoredAny>()?;
+        let mut text = &rest[..string_length(rest)];
         // Claude Code begins its system prompt with a line that differs in each request.
-        if text.starts_with("\"x-anthropic-billing-header:") {
-            text = text.split_once("\\n").map_or("", |(_, rest)| rest);
+        if text.starts_with(b"\"x-anthropic-billing-header:") {
+            text = memchr::memmem::find(text, b"\\n").map_or(&[], |end| &text[end + 2..]);
         }
-        self.samples = add_sample(self.samples, text.as_bytes());
-        self.prefixes.add(text.as_bytes());
+        self.samples = add_sample(self.samples, text);
+        self.prefixes.add(text);
+        Ok(())
     }
 
     /// Adds the next value: a text, or parts that may have one.
@@ -188,10 +189,43 @@ impl Texts {
         from: &mut A,
     ) -> Result<(), A::Error> {
         match shape {
-            Shape::String => from.next_value().map(|text| self.add(text)),
+            Shape::String(at) => self.add(&body[at..], from),
             Shape::Array => from.next_value_seed(Any(Parts(body, self))),
         }
     }
+}
+
+/// The length of the valid JSON string that `json` begins with, including its quotes. A `RawValue` has that too, but parses the string
+/// twice, which takes longer than all the rest of a large call.
+fn string_length(json: &[u8]) -> usize {
+    const BLOCK: usize = 128;
+    let is_end = |at: &usize| {
+        let backslashes = || {
+            json[..*at]
+                .iter()
+                .rev()
+                .take_while(|byte| **byte == b'\\')
+                .count()
+        };
+        json[*at] == b'"' && backslashes().is_multiple_of(2)
+    };
+    // Without an early exit, the check of a block is vectorized. It skips the quotes after a single backslash.
+    let may_end = |start: usize| {
+        let Some(block) = json
+            .get(start.wrapping_sub(2)..)
+            .and_then(<[u8]>::first_chunk::<{ BLOCK + 2 }>)
+        else {
+            return true;
+        };
+        (0..BLOCK).fold(false, |any, at| {
+            any | ((block[at + 2] == b'"') & ((block[at + 1] != b'\\') | (block[at] == b'\\')))
+        })
+    };
+    let mut blocks = (1..json.len())
+        .step_by(BLOCK)
+        .filter(|start| may_end(*start));
+    let end = blocks.find_map(|start| (start..json.len().min(start + BLOCK)).find(is_end));
+    end.map_or(json.len(), |end| end + 1)
 }
 
 /// Hashes the length and both ends of a text.
@@ -297,7 +331,7 @@ impl<'de> Visitor<'de> for Parts<'de, '_> {
         let Parts(body, texts) = self;
         while let Some(field) = fields.next_key_seed(Text(|name: &str| Field::of(body, name)))? {
             match field {
-                Field::Text => texts.add(fields.next_value()?),
+                Field::Text(at) => texts.add(&body[at..], &mut fields)?,
                 _ => drop(fields.next_value::<IgnoredAny>()?),
             }
         }
@@ -366,6 +400,14 @@ mod tests {
         assert_eq!(long("a", "z"), long("b", "z"));
         assert!(long("a", "z") != long("a", "y") && long("a", "z") != long("aa", "z"));
         assert_eq!(read(r#"{"messages":[]}"#), (None, false));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn string_ends_at_its_closing_quote(text in r#"([a\n]{0,200}["\\]{0,3}){0,6}"#, rest in r#"[a"\\]{0,200}"#) {
+            let json = serde_json::to_string(&text).unwrap();
+            assert_eq!(string_length(format!("{json}{rest}").as_bytes()), json.len());
+        }
     }
 
     #[test]

@@ -34,6 +34,8 @@ fn initial(path: &str) -> usize {
 pub(crate) struct Route<'a> {
     request: &'a request::Parts,
     row: Option<&'static Row>,
+    /// The request is spelled as a row for everyone, which saves the slower matcher.
+    is_public: bool,
 }
 
 impl<'a> Route<'a> {
@@ -47,9 +49,14 @@ impl<'a> Route<'a> {
         let is_match = |row: &&Row| {
             row.methods.include(&request.method) && matches_exactly(row.path, path).is_some()
         };
+        let row = rows.iter().copied().find(is_match);
+        let is_public = row.is_some_and(|row| {
+            row.access == Access::Everyone && row.path == path && request.uri.query().is_none()
+        });
         Self {
             request,
-            row: rows.iter().copied().find(is_match),
+            row,
+            is_public,
         }
     }
 
@@ -89,7 +96,7 @@ impl<'a> Route<'a> {
                     .is_ok_and(|value| value.to_ascii_lowercase().contains("websocket"))
             })
         };
-        !self.is_public()
+        !self.is_public
             && management::is_management(
                 if is_websocket() {
                     &Method::CONNECT
@@ -100,17 +107,9 @@ impl<'a> Route<'a> {
             )
     }
 
-    /// Whether the request is spelled as a row for everyone, which saves the slower matcher.
-    fn is_public(self) -> bool {
-        let uri = &self.request.uri;
-        self.row.is_some_and(|row| {
-            row.access == Access::Everyone && row.path == uri.path() && uri.query().is_none()
-        })
-    }
-
     /// Whether the request is only for the tenant that owns the server.
     pub(crate) fn is_for_owner(self) -> bool {
-        !self.is_public()
+        !self.is_public
             && (self.is_management()
                 || management::lists_objects(&self.request.method, &self.request.uri))
     }
@@ -131,7 +130,13 @@ impl<'a> Route<'a> {
 
     /// Whether the request may use or change other models than its own: a batch names them in a file, and a copy in other fields.
     pub(crate) fn hides_models(self) -> bool {
-        if self.runs_nothing() || matches!(self.class(), Some(Class::ChangeModel(_))) {
+        let runs_its_model = self.is_public
+            && self.class() == Some(Class::Run)
+            && self.subject() == Subject::Conversation;
+        if runs_its_model
+            || self.runs_nothing()
+            || matches!(self.class(), Some(Class::ChangeModel(_)))
+        {
             return false;
         }
         let path = percent_decode_str(self.request.uri.path()).decode_utf8_lossy();

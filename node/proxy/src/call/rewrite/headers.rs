@@ -12,6 +12,7 @@ use pontoon_proto::head::REQUEST_ID;
 use pontoon_proto::id::RequestId;
 use pontoon_proto::protocols::Protocols;
 use std::borrow::Cow;
+use std::cell::RefCell;
 use std::fmt::Write as _;
 use std::time::Duration;
 use uuid::Uuid;
@@ -89,10 +90,18 @@ pub(crate) fn date(headers: &mut HeaderMap) {
     if headers.contains_key(DATE) {
         return;
     }
-    let now = std::time::UNIX_EPOCH + Duration::from_secs(clock::unix_seconds());
-    if let Ok(now) = HeaderValue::from_str(&httpdate::fmt_http_date(now)) {
-        headers.insert(DATE, now);
+    thread_local! {
+        /// The last second that was formatted, and its text.
+        static LAST: RefCell<(u64, Option<HeaderValue>)> = const { RefCell::new((0, None)) };
     }
+    let now = clock::unix_seconds();
+    LAST.with_borrow_mut(|(second, text)| {
+        if std::mem::replace(second, now) != now {
+            let time = std::time::UNIX_EPOCH + Duration::from_secs(now);
+            *text = HeaderValue::from_str(&httpdate::fmt_http_date(time)).ok();
+        }
+        put(headers, &DATE, text.clone());
+    });
 }
 
 /// Clears the client's cookie in both forms: without a path, byte for byte as older cookies need it, and with our attributes.

@@ -169,19 +169,18 @@ fn without(
 /// The worker's headers: the client's after filtering, and Pontoon's own.
 fn headers(said: &HeaderMap, call_info: &CallInfo) -> HeaderMap {
     let is_hop_by_hop = hop_by_hop(said);
-    let credential =
-        credential(said, call_info.credential).filter(|_| !call_info.forward_credentials);
+    let is_authorization = is_authorization(said, call_info.credential);
+    let credential = credential(said, call_info.credential, is_authorization)
+        .filter(|_| !call_info.forward_credentials);
     // Some clients send their key in several headers.
     let has_credential = |value: &HeaderValue| {
         let mut words = value.as_bytes().split(|byte| b" \t,".contains(byte));
         credential.is_some_and(|credential| words.any(|word| word == credential))
     };
-    let is_authorization =
-        is_authorization(said, call_info.credential) && !call_info.forward_credentials;
     let is_removed = |name: &HeaderName, value: &HeaderValue| match name.as_str() {
         // The node sends `100 Continue` itself. The authority replaces `host`, which is added again for HTTP/1.1.
         "expect" | "host" => true,
-        "authorization" if is_authorization => true,
+        "authorization" if is_authorization && !call_info.forward_credentials => true,
         "authorization" | X_API_KEY | API_KEY if has_credential(value) => true,
         text => is_ours(text) || is_hop_by_hop(name),
     };
@@ -216,11 +215,15 @@ pub(crate) fn is_authorization(headers: &HeaderMap, source: CredentialSource) ->
 }
 
 /// The call's credential, if a header that would reach the worker may repeat it.
-fn credential(headers: &HeaderMap, source: CredentialSource) -> Option<&[u8]> {
+fn credential(
+    headers: &HeaderMap,
+    source: CredentialSource,
+    is_authorization: bool,
+) -> Option<&[u8]> {
     let has_api_key = headers
         .keys()
         .any(|name| matches!(name.as_str(), X_API_KEY | API_KEY));
-    if !has_api_key && is_authorization(headers, source) {
+    if !has_api_key && is_authorization {
         return None;
     }
     let head = Head::read(headers);
