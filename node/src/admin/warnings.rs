@@ -313,6 +313,7 @@ fn of_calls(name: &str, model: Option<&str>, status: &FunctionStatus) -> Option<
     } else {
         "calls wait"
     };
+    let subject = model.unwrap_or(name).to_owned();
     let model = model.map_or_else(String::new, |model| format!(" for model {model}"));
     let cause = match status.cause.as_str() {
         "" => String::new(),
@@ -331,7 +332,7 @@ fn of_calls(name: &str, model: Option<&str>, status: &FunctionStatus) -> Option<
             () => kind::WAITING_CALLS,
         }
         .into(),
-        subject: name.to_owned(),
+        subject,
         affects_calls: true,
         is_problem: false,
     })
@@ -340,6 +341,25 @@ fn of_calls(name: &str, model: Option<&str>, status: &FunctionStatus) -> Option<
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn o_wrn_3_finding_of_one_model_is_not_about_its_whole_function() {
+        let failed = FunctionStatus {
+            failed: 1,
+            calls: 1,
+            ..FunctionStatus::default()
+        };
+        let status = FunctionStatus {
+            workers_ready: 2,
+            models: [("tiny".to_owned(), failed.clone())].into(),
+            ..failed
+        };
+        let warnings = of_function("llm", &status);
+        assert_eq!(
+            Vec::from_iter(warnings.iter().map(|one| (&*one.kind, &*one.subject))),
+            [(kind::NO_WORKER, "tiny")]
+        );
+    }
 
     #[test]
     fn o_wrn_1_a_function_is_named_if_its_calls_wait_or_fail() {

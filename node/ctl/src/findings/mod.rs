@@ -45,7 +45,7 @@ pub struct Finding {
     pub kind: String,
     /// Its severity.
     pub severity: Severity,
-    /// The name of the affected node, group, worker or function; `A/B` for the link from node A to node B.
+    /// The name of the affected node, group, worker, function or model; `A/B` for the link from node A to node B.
     pub subject: String,
     /// The affected component, and its condition.
     pub what: String,
