@@ -86,15 +86,18 @@ pub(super) async fn check(probe: &Probe<'_>) {
         probe.serves(node, &probe.stateless).await;
     }
     world.sim.advance(CALM_FOR).await;
-    let (_, health) = health(&nodes[0], &[]).await;
+
     let is_of_layout = |one: &Value| {
         one["severity"] == "warning" && (one["kind"] == "setting" || one["kind"] == "tolerance")
     };
-    if health["verdict"]["level"] != "good" || !findings(&health).all(is_of_layout) {
-        world.fail(
-            "calm",
-            format_args!("a calm cluster has findings: {health}"),
-        );
+    for node in nodes {
+        let (_, health) = health(node, &[]).await;
+        if health["verdict"]["level"] != "good" || !findings(&health).all(is_of_layout) {
+            world.fail(
+                "calm",
+                format_args!("a calm cluster has findings: {health}"),
+            );
+        }
     }
 }
 
