@@ -103,7 +103,7 @@ impl Http {
             .method(method)
             .uri(format!("{origin}{target}"));
         let request = headers.iter().fold(request, |request, (name, value)| {
-            request.header(*name, *value)
+            request.header(*name, value.as_bytes())
         });
         let request = request.body(()).expect("a valid request");
         let (response, body) = self
