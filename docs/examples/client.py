@@ -1,6 +1,6 @@
 """A gRPC client that keeps its session across connections, and retries only the calls that no worker has received.
 
-Needs `pip install 'tritonclient[grpc]'`, and the variables that `pontoon dev` prints. See docs/guides/clients.md.
+Needs `pip install 'tritonclient[grpc]'`, and the variables URL, API_KEY and FUNCTION_ID. See docs/guides/clients.md.
 """
 
 import os
@@ -10,7 +10,7 @@ import time
 import grpc
 from tritonclient.grpc import service_pb2, service_pb2_grpc
 
-ADDRESS = "127.0.0.1:10081"
+ADDRESS = os.environ["URL"].removeprefix("https://")
 ATTEMPTS = 6
 SAFE_TO_RETRY = (
     "exceeded rate limit",
@@ -27,7 +27,7 @@ def add_once(x: int) -> int:
     """Adds x to the session's sum, on a new connection."""
     request = service_pb2.ModelInferRequest(model_name="sum")
     request.inputs.add(name="x", datatype="INT64", shape=[1]).contents.int64_contents.append(x)
-    with grpc.insecure_channel(ADDRESS) as channel:
+    with grpc.secure_channel(ADDRESS, grpc.ssl_channel_credentials()) as channel:
         stub = service_pb2_grpc.GRPCInferenceServiceStub(channel)
         response, call = stub.ModelInfer.with_call(request, metadata=list(metadata.items()), timeout=60)
     metadata["nvcf-reqid"] = dict(call.initial_metadata())["nvcf-reqid"]

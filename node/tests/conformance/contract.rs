@@ -41,6 +41,10 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("C-ANY-12", "needs a version without sessions: models.rs"),
     ("C-ANY-13", "needs a lost quorum: uncommitted_workers.rs"),
     (
+        "C-ANY-14",
+        "needs several workers: balance/pool/tests/conversations.rs",
+    ),
+    (
         "C-FWD-14",
         "needs a sidecar with a server key: server_keys.rs",
     ),
@@ -165,7 +169,9 @@ fn contract() -> BTreeSet<String> {
     let text = std::fs::read_to_string(path).expect("docs/reference/contract.md");
     let cells = text.lines().filter_map(|line| line.strip_prefix("| C-"));
     let ids = cells.filter_map(|rest| rest.split_whitespace().next());
-    ids.map(|id| format!("C-{id}")).collect()
+    // A letter marks a further row of the same id.
+    ids.map(|id| format!("C-{}", id.trim_end_matches(char::is_lowercase)))
+        .collect()
 }
 
 #[test]

@@ -462,7 +462,10 @@ fn rows() -> BTreeSet<String> {
         "docs/reference/contract.md has only {} rows",
         rows.len()
     );
-    rows
+    // A letter marks a further row of the same id.
+    rows.iter()
+        .map(|id| id.trim_end_matches(char::is_lowercase).to_owned())
+        .collect()
 }
 
 /// The names of all test functions.
@@ -516,7 +519,7 @@ fn every_contract_error_has_a_troubleshooting_section() {
     let contract = read("reference/contract.md");
     let help = read("troubleshooting.md");
     let sections: BTreeMap<&str, &str> = help
-        .split("\n## ")
+        .split("\n### ")
         .filter_map(|section| section.split_once(':'))
         .collect();
     let mut wrong = Vec::new();
@@ -529,7 +532,7 @@ fn every_contract_error_has_a_troubleshooting_section() {
         faults += 1;
         let Some(section) = sections.get(id) else {
             wrong.push(format!(
-                "docs/troubleshooting.md has no section \"## {id}:\""
+                "docs/troubleshooting.md has no section \"### {id}:\""
             ));
             continue;
         };

@@ -200,6 +200,14 @@ fn a_failed_init_leaves_nothing_and_a_single_node_can_grow() {
 }
 
 #[test]
+fn one_node_grows_to_three_as_the_guide_says() {
+    let Some(output) = Machines::run("pontoon/node/tests/machines/adding-nodes") else {
+        return;
+    };
+    assert!(output.contains("through node-3: sum 42"), "{output}");
+}
+
+#[test]
 fn o_bak_1_k_att_2_the_first_server_is_replaced_and_then_restored_from_a_backup() {
     let Some(said) = Machines::run("pontoon/node/tests/machines/replacement") else {
         return;
