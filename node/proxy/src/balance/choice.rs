@@ -13,6 +13,7 @@ use crate::health::{HealthState, HealthStates, Model};
 use crate::tunnel::CallKind;
 use pontoon_proto::id::WorkerId;
 use pontoon_raft::catalog::{Claim, Models, list_has};
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -249,9 +250,7 @@ impl<'a> Choice<'a> {
     }
 
     /// The usable workers for which this node has a credit, with their ranks and delays.
-    pub(super) fn with_credit(
-        &self,
-    ) -> impl Iterator<Item = (&Candidate<'a>, Rank, Delay)> + Clone {
+    pub(super) fn with_credit(&self) -> impl Iterator<Item = (&Candidate<'a>, Rank, Delay)> {
         let held = self.usable().filter(|(one, rank)| {
             one.worker.has_credit(self.now) && !self.is_passed_over(one.worker, *rank)
         });
@@ -270,22 +269,27 @@ impl<'a> Choice<'a> {
                 .is_some_and(|(last, next)| last != next),
         };
         let is_due = |delay: Delay| delay.limited(need.spare_delay_max) <= waited;
-        let due = self.with_credit().filter(|(.., delay)| is_due(*delay));
-        let best = due.clone().map(|(_, rank, _)| rank).min()?;
-        let held = due.filter(|(_, rank, _)| *rank == best);
-        let chosen = order.best(held.map(|(one, ..)| load(one)))?;
+        let mut best = None;
+        // The order takes several passes, which are cheaper over these than over the candidates.
+        let mut held = SmallVec::<[Load; 8]>::new();
+        for (one, rank, _) in self.with_credit().filter(|(.., delay)| is_due(*delay)) {
+            if best.is_none_or(|best| rank < best) {
+                best = Some(rank);
+                held.clear();
+                held.reserve(self.candidates.len());
+            }
+            if best == Some(rank) {
+                held.push(load(one));
+            }
+        }
+        let chosen = order.best(&held)?;
         let pick = |is_forced| Pick {
             id: chosen.id,
             is_forced,
         };
-        let has_all_credits = || {
-            !best.may_yield()
-                && self
-                    .candidates
-                    .iter()
-                    .all(|one| one.worker.has_credit(self.now))
-        };
-        if matches!(order, Order::LeastBusy(_) | Order::Busiest) || has_all_credits() {
+        if held.len() == self.candidates.len()
+            || matches!(order, Order::LeastBusy(_) | Order::Busiest)
+        {
             return Some(pick(false));
         }
 
@@ -295,12 +299,14 @@ impl<'a> Choice<'a> {
             .usable()
             .filter(|&(&Candidate { id, worker, .. }, rank)| {
                 id == chosen.id
-                    || best == rank
+                    || best == Some(rank)
                         && is_due(self.delay_of(worker, rank))
                         && worker.has_free_slot(self.now)
                         && (!is_affinity || waited < patience(worker))
             });
-        let preferred = order.best(free.map(|(one, _)| load(one)))?;
+        held.clear();
+        held.extend(free.map(|(one, _)| load(one)));
+        let preferred = order.best(&held)?;
         if is_affinity {
             return (preferred.id == chosen.id).then(|| pick(false));
         }

@@ -129,12 +129,13 @@ pub(super) struct Cached {
 
 impl Cached {
     /// The least busy of these workers, if it is within its slack of `usual`. Otherwise `usual`.
-    fn instead_of(&self, usual: Load, loads: impl Iterator<Item = Load>) -> Load {
-        let has_prefix = |load: &Load| self.workers.binary_search(&load.id).is_ok();
+    fn instead_of<'a>(&self, usual: &'a Load, loads: &'a [Load]) -> &'a Load {
+        let has_prefix = |load: &&Load| self.workers.binary_search(&load.id).is_ok();
         if self.workers.is_empty() || has_prefix(&usual) {
             return usual;
         }
         let allowed = loads
+            .iter()
             .filter(has_prefix)
             .filter(|load| load.per_slot(1 - i64::from(self.slack)) <= usual.per_slot(1));
         allowed.min_by_key(|load| load.per_slot(0)).unwrap_or(usual)
@@ -164,8 +165,9 @@ impl Load {
 
 impl Order {
     /// The first of these workers.
-    pub(super) fn best(&self, loads: impl Iterator<Item = Load> + Clone) -> Option<Load> {
-        match *self {
+    pub(super) fn best(&self, all: &[Load]) -> Option<Load> {
+        let loads = all.iter();
+        let best = match *self {
             Order::LeastBusy(random) => {
                 loads.min_by_key(|load| (load.per_slot(0), score(random, load.id)))
             }
@@ -185,14 +187,14 @@ impl Order {
                         0
                     }
                 };
-                let allowed = loads
-                    .clone()
-                    .filter(|load| load.per_slot(1 - i64::from(slack(load))) <= least);
+                let allowed =
+                    loads.filter(|load| load.per_slot(1 - i64::from(slack(load))) <= least);
                 let usual =
                     allowed.max_by_key(|load| (last == Some(load.id), score(key, load.id)))?;
-                Some(cached.instead_of(usual, loads))
+                Some(cached.instead_of(usual, all))
             }
-        }
+        };
+        best.copied()
     }
 }
 
