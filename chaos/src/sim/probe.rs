@@ -37,8 +37,10 @@ impl<'a> Probe<'a> {
         let stateful = Function::create(&cluster, "kept", &["--slots", "2", "--wait", "3s"]).await;
         let sidecar = Sidecar::attach(&cluster, &stateless, "single", region, &[]).await;
         let kept = Sidecar::attach(&cluster, &stateful, "kept", region, &[]).await;
+        // K-ATT-2.
+        let local = nodes.iter().filter(|node| node.region == *region).count();
         for one in [&sidecar, &kept] {
-            one.attached(nodes.len().min(3)).await;
+            one.attached(local.clamp(2, 3).min(nodes.len())).await;
         }
         Self {
             world,
