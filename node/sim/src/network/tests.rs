@@ -117,16 +117,17 @@ fn data_arrives_with_the_first_retransmission_after_a_partition() {
 fn only_a_timeout_notices_a_dropped_connection() {
     run(async |sim| {
         let (mut client, mut server, _) = remote_pair(&sim).await;
-        socket::keep_alive(&client).unwrap();
-        assert!(timeout(secs(90), read(&mut client)).await.is_err());
+        // An accepted connection always has keepalive.
+        socket::keep_alive(&server).unwrap();
+        assert!(timeout(secs(90), read(&mut server)).await.is_err());
         sim.network().connections()[0].drop_silently();
-        let noticed = timeout(secs(61), read(&mut client)).await;
-        assert_eq!(noticed, Ok(Err(ErrorKind::TimedOut)));
-        assert!(timeout(secs(600), read(&mut server)).await.is_err());
-
-        socket::set_user_timeout(&server).unwrap();
-        server.write_all(b"x").await.unwrap();
         let noticed = timeout(secs(61), read(&mut server)).await;
+        assert_eq!(noticed, Ok(Err(ErrorKind::TimedOut)));
+        assert!(timeout(secs(600), read(&mut client)).await.is_err());
+
+        socket::set_user_timeout(&client).unwrap();
+        client.write_all(b"x").await.unwrap();
+        let noticed = timeout(secs(61), read(&mut client)).await;
         assert_eq!(noticed, Ok(Err(ErrorKind::TimedOut)));
     });
 }
