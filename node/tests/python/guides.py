@@ -2,7 +2,7 @@
 
 Each page gets its own namespaces, and the cluster of the README (`machines/guide-setup`).
 
-* In a `console` block, each `$ ` line is run, and must print the lines below it. `...` stands for any text, or for any lines if it is
+* In a `console` block, each `$ ` line is run, and must succeed and print the lines below it. `...` stands for any text, or for any lines if it is
   alone on its line. Dates, durations and the ports of clients may differ.
 * An id or a secret in that output stands for the real one, also in later commands.
 * In an `sh` block, the `pontoon` commands are only parsed.
@@ -97,8 +97,7 @@ class Shell:
         deadline = time.monotonic() + STATE_TIMEOUT
         while True:
             code, output = self.run(command)
-            # A failure must show in the output.
-            if self.matches(shown, output) and (code == 0 or shown.strip(".\n")):
+            if code == 0 and self.matches(shown, output):
                 return
             if not READS.match(command) or time.monotonic() > deadline:
                 raise Mismatch(f"$ {command}\nexited with {code}, and printed:\n{output}\ninstead of:\n{shown}")
