@@ -37,15 +37,15 @@ fn o_wrn_3_c_eje_1_all_screens_show_streams_that_end_in_an_error_until_calls_suc
         chat(6).await;
         let (health, status) = screens().await;
         assert!(
-            health.starts_with("Calls to llm are failing\nwarning: worker gpu")
+            health.starts_with("Calls to small are failing\nwarning: worker gpu")
                 && health.contains("an error event"),
             "{health}"
         );
         assert!(
-            status.contains("Calls to llm are failing.") && !status.contains("serving"),
+            status.contains("Calls to small are failing.") && !status.contains("serving"),
             "{status}"
         );
-        let series = r#"pontoon_findings{kind="failed_calls",severity="warning",subject="llm"}"#;
+        let series = r#"pontoon_findings{kind="failed_calls",severity="warning",subject="small"}"#;
         assert_eq!(other.metric(series).await, 1.0);
         assert_eq!(fixture.admin(&["usage"]).await["rows"][0]["failures"], 6);
 
