@@ -7,6 +7,7 @@ Each page gets its own namespaces, and the cluster of the README (`machines/guid
 * An id or a secret in that output stands for the real one, also in later commands.
 * In an `sh` block, the `pontoon` commands are only parsed.
 * A `python` block that starts with a file name in a comment is saved under that name.
+* Blocks inside an HTML comment run too. They prepare a state with commands that the reader shouldn't copy.
 """
 
 import os
