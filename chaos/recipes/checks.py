@@ -29,6 +29,8 @@ class Check:
     users: int = 2
     # Further commands of the operator, which create a condition that the recipe must handle.
     operator: str = ""
+    # Further commands after each client block, which test a claim of the text.
+    client: str = ""
     # Requires that both workers have sessions at the end, for servers that log no requests.
     leaves_sessions: bool = False
 
@@ -118,6 +120,14 @@ def gradio(chromium: browser.Browser, link: str) -> None:
 
 MCP_OUTPUT = "".join(f"{revision} {result}\n" for revision in ["2025-11-25", "2026-07-28"] for result in [12, 22, 42])
 
+# Prints the status of three APIs and of a pull, for a key with `--allow inference`.
+OLLAMA_STATUSES = """
+for path in v1/chat/completions v1/responses v1/messages api/pull; do
+    curl -so /dev/null -w '%{http_code} ' https://api.example.com/$path --oauth2-bearer $CHAT_KEY \\
+        --json '{"model": "tiny", "input": "Hi", "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 5, "max_output_tokens": 5}'
+done
+"""
+
 CHECKS = {
     "llama.cpp": Check(
         ["llama", "model"],
@@ -129,6 +139,7 @@ CHECKS = {
         {"Client": r"(?s)^tiny:latest .*Paris.*200 200 200 403 \Z"},
         served=r'POST +"/(api/generate|v1/)',
         users=1,
+        client=OLLAMA_STATUSES,
     ),
     "Ray": Check(["ray"], {"Client": r"^\[40, 42\]$"}, users=1),
     # The four users fill all slots, so the TypeScript clients continue only if their closed sessions are preempted.
@@ -163,7 +174,7 @@ def run(deployment: Deployment, section: Section, check: Check) -> None:
     for _ in range(ROUNDS_MAX):
         for label, pattern in check.outputs.items():
             with ThreadPoolExecutor(check.users) as pool:
-                for output in pool.map(deployment.run_client, [section] * check.users, [label] * check.users):
+                for output in pool.map(deployment.run_client, [section] * check.users, [label] * check.users, [check.client] * check.users):
                     require(re.search(pattern, output, re.MULTILINE), f"{label} printed {output!r}, which lacks {pattern!r}")
         if all(re.search(check.served, log) for log in deployment.worker_logs()):
             break

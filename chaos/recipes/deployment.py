@@ -160,6 +160,9 @@ class Deployment(Machines):
         output = shell(f"set -a\n{script}\nenv >variables", self.base)
         for name, prefix in [("PONTOON_WORKER_TOKEN", "pnt_j_"), ("API_KEY", "pnt_c_")]:
             self.keys[name] = re.findall(rf"{prefix}[\w-]+", output)[0]
+        # The comment after each `key create` names the variable for its secret.
+        names = re.findall(r"^pontoon key create .*# .* (\w+)$", script, re.MULTILINE)
+        self.keys |= dict(zip(names, re.findall(r"^secret +(\S+)", output, re.MULTILINE), strict=True))
         variables = (line.partition("=") for line in Path("variables").read_text().splitlines())
         self.keys |= {name: value for name, _, value in variables if name in WORKER_KEYS + CLIENT_KEYS}
         with Path("hosts").open("a") as hosts:
@@ -183,10 +186,10 @@ class Deployment(Machines):
     def worker_logs(self) -> list[str]:
         return [Path(f"{name}.log").read_text(errors="replace") for name in WORKERS]
 
-    def run_client(self, section: Section, label: str) -> str:
-        """Runs a client's block, and returns its output."""
+    def run_client(self, section: Section, label: str, more: str = "") -> str:
+        """Runs a client's block and the commands in `more`, and returns their output."""
         keys = {name: value for name, value in self.keys.items() if name in CLIENT_KEYS}
         environment = {**self.base, **keys, **dict.fromkeys(CA_VARIABLES, self.ca_file), "PONTOON_CA_FILE": self.ca_file}
         runners = {".py": f"python {label}", ".mjs": f"node {label}"}
         script = runners.get(Path(label).suffix, section.blocks[label])
-        return shell(script, environment, self.root / CLIENT)
+        return shell(f"{script}\n{more}", environment, self.root / CLIENT)
