@@ -1,9 +1,9 @@
 //! Remembers which workers have a prompt in their cache, as far as this node knows: the last worker of each conversation (C-ANY-9), and
 //! the workers that have received the start of a long prompt (C-ANY-14).
 
+use super::fair_cache::FairCache;
 use super::queue::{User, decrement};
 use super::rank::{Cached, Order, mix};
-use super::recent::Recent;
 use crate::llm::prefix::Prefixes;
 use pontoon_proto::id::WorkerId;
 use std::collections::BTreeMap;
@@ -12,6 +12,11 @@ use std::collections::BTreeMap;
 const BYTES_PER_CALL: u32 = 16 << 10;
 
 const SLACK_MAX: u32 = 3;
+
+/// The slack of a worker whose prompt cache has `cached_bytes` of a request.
+fn slack_for(cached_bytes: u32) -> u32 {
+    (cached_bytes / BYTES_PER_CALL).min(SLACK_MAX)
+}
 
 /// The conversation of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +39,7 @@ pub(crate) struct LaterTurn {
 }
 
 impl Conversation {
-    /// `hashes` are those of the model and of the conversation's start.
+    /// `model` and `start` are the hashes of the model and of the conversation's start.
     pub(crate) fn new(
         (tenant, owner): User,
         [model, start]: [u32; 2],
@@ -50,7 +55,7 @@ impl Conversation {
             prefixes,
             is_first_turn: turn.is_none(),
             slack: turn.map_or(0, |turn| {
-                (turn.bytes / BYTES_PER_CALL).clamp(turn.has_cache_key.into(), SLACK_MAX)
+                slack_for(turn.bytes).max(turn.has_cache_key.into())
             }),
         }
     }
@@ -69,9 +74,9 @@ impl Conversation {
 /// The conversations of one version.
 #[derive(Debug, Default)]
 pub(super) struct Conversations {
-    workers: Recent<u64, WorkerId>,
+    workers: FairCache<u64, WorkerId>,
     /// The key of each prefix, with each worker that has received it.
-    prefixes: Recent<(u64, WorkerId), ()>,
+    prefixes: FairCache<(u64, WorkerId), ()>,
     /// The number of calls in flight for each key.
     in_flight: BTreeMap<u64, usize>,
 }
@@ -113,7 +118,7 @@ impl Conversations {
             );
             (!workers.is_empty()).then(|| Cached {
                 workers,
-                slack: (bytes / BYTES_PER_CALL).min(SLACK_MAX),
+                slack: slack_for(bytes),
             })
         })
     }

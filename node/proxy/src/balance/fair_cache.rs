@@ -8,7 +8,7 @@ const ENTRIES_MAX: usize = 16_384;
 
 /// Each key must belong to one user.
 #[derive(Debug)]
-pub(super) struct Recent<K, V> {
+pub(super) struct FairCache<K, V> {
     /// Each value, with the number of its write.
     values: BTreeMap<K, (V, u64)>,
     /// The keys by user and by that number.
@@ -18,7 +18,7 @@ pub(super) struct Recent<K, V> {
     last_write: u64,
 }
 
-impl<K, V> Default for Recent<K, V> {
+impl<K, V> Default for FairCache<K, V> {
     fn default() -> Self {
         Self {
             values: BTreeMap::new(),
@@ -30,7 +30,7 @@ impl<K, V> Default for Recent<K, V> {
     }
 }
 
-impl<K: Copy + Ord, V: Copy> Recent<K, V> {
+impl<K: Copy + Ord, V: Copy> FairCache<K, V> {
     pub(super) fn get(&self, key: K) -> Option<V> {
         self.values.get(&key).map(|(value, _)| *value)
     }
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn c_any_9_flood_of_one_user_evicts_only_that_users_oldest_entries() {
-        let mut all = Recent::default();
+        let mut all = FairCache::default();
         all.insert(user(1, 1), 0, ());
         for key in 2..2 * ENTRIES_MAX {
             all.insert(user(1, 2), key, ());

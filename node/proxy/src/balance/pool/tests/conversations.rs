@@ -159,11 +159,17 @@ fn c_any_14_first_turn_follows_its_prefix_within_one_call_per_16_kib() {
 
 #[test]
 fn c_any_14_prefix_of_another_user_or_text_does_not_count() {
-    for (owner, document) in [(2, (b'a', 64)), (1, (b'b', 64)), (1, (b'a', 7))] {
+    for (owner, document, follows) in [
+        (1, (b'a', 64), true),
+        (2, (b'a', 64), false),
+        (1, (b'b', 64), false),
+        (1, (b'a', 7), false),
+    ] {
         let mut t = idle_pool();
         let first = t.call(question(1, 0, (b'a', 64)));
         t.set_calls_elsewhere(first, 1);
-        assert_ne!(t.call(question(owner, 1, document)), first);
+        let second = t.call(question(owner, 1, document));
+        assert_eq!(second == first, follows, "{owner} {document:?}");
     }
 }
 
