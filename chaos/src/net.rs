@@ -22,7 +22,6 @@ pub(crate) async fn dial(to: SocketAddr) -> std::io::Result<TcpStream> {
 /// Accepts the next connection, with TCP_NODELAY.
 pub(crate) async fn accept(listener: &TcpListener) -> std::io::Result<TcpStream> {
     let (stream, _) = listener.accept().await?;
-    stream.set_nodelay(true)?;
     stream.into_os()
 }
 

@@ -122,9 +122,7 @@ async fn accept(listeners: &[TcpListener], proxy: &Arc<Proxy>) -> Infallible {
                 continue;
             }
         };
-        let _or_closed = stream
-            .set_nodelay(true)
-            .and_then(|()| socket::keep_alive(&stream));
+        let _or_closed = socket::keep_alive(&stream);
         let proxy = proxy.clone();
         let client = Arc::new(Client::default());
         let close = client.close.clone();

@@ -386,8 +386,6 @@ async fn accept(listener: &socket::TcpListener, running: &mut JoinSet<()>) -> Tc
     loop {
         while running.try_join_next().is_some() {}
         if let Ok((stream, _)) = listener.accept().await {
-            // This fails only if the connection has already closed.
-            let _or_gone = stream.set_nodelay(true);
             return stream;
         }
         // Out of descriptors: the pause keeps the loop from spinning.

@@ -133,9 +133,8 @@ fn cannot_listen(what: &str, address: &str, error: &io::Error) -> io::Error {
 /// The kernel also counts data that a full window holds back as unacknowledged (tcp(7), TCP_USER_TIMEOUT), so this also
 /// disconnects a peer that reads nothing for that long.
 pub fn detect_dead_peer(stream: &TcpStream, within: Duration) {
-    let part = |fifths: u64| Duration::from_secs((within.as_secs() * fifths / 5).max(1));
     let timeouts = TcpTimeouts {
-        keepalive: Some((part(2), part(1)))
+        keepalive: Some(TcpTimeouts::keepalive_within(within))
             .filter(|times| *times != TcpTimeouts::ACCEPTED_KEEPALIVE),
         user_timeout: Some(within),
     };

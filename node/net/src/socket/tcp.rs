@@ -147,9 +147,21 @@ impl TcpTimeouts {
     /// The number of unanswered probes that end a connection without a `user_timeout`.
     pub const PROBES: u32 = 6;
 
-    /// The keepalive with which an accepted connection begins: that of an HTTP/2 client.
-    pub const ACCEPTED_KEEPALIVE: (Duration, Duration) =
-        (Duration::from_secs(48), Duration::from_secs(24));
+    /// The timeout for an HTTP/2 client that acknowledges nothing (C-LSN-4).
+    pub const HTTP2_CLIENT: Duration = Duration::from_secs(120);
+
+    /// The keepalive with which an accepted connection begins. It is that of an HTTP/2 client, which thus needs no further system calls.
+    pub const ACCEPTED_KEEPALIVE: (Duration, Duration) = Self::keepalive_within(Self::HTTP2_CLIENT);
+
+    /// The keepalive that sends three probes before `timeout` expires.
+    pub(super) const fn keepalive_within(timeout: Duration) -> (Duration, Duration) {
+        const fn fifths(timeout: Duration, count: u64) -> Duration {
+            let seconds = timeout.as_secs() * count / 5;
+            // The kernel counts whole seconds, and rejects 0.
+            Duration::from_secs(if seconds == 0 { 1 } else { seconds })
+        }
+        (fifths(timeout, 2), fifths(timeout, 1))
+    }
 }
 
 /// A connection.

@@ -200,7 +200,11 @@ impl Acceptor {
 /// The timeout for a client that acknowledges no data (C-LSN-4). It is longer for HTTP/2, so that readers may pause:
 /// there a PING detects most dead clients sooner.
 fn vanished_within(protocol: Protocol) -> Duration {
-    Duration::from_secs(if protocol == Protocol::Http2 { 120 } else { 25 })
+    if protocol == Protocol::Http2 {
+        socket::TcpTimeouts::HTTP2_CLIENT
+    } else {
+        Duration::from_secs(25)
+    }
 }
 
 /// Reads until `decided` has a result; `None` when the stream ends first, or `most` bytes are not enough.
