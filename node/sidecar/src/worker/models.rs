@@ -56,11 +56,9 @@ async fn poll(incarnation: &WorkerIncarnation) {
     let mut pause = FIRST_PAUSE;
     loop {
         match fetch(incarnation).await {
-            Ok(mut entries) => {
+            Ok(entries) => {
                 let texts: Arc<[String]> = entries.iter().map(Value::to_string).collect();
-                for entry in entries.iter_mut().filter_map(Value::as_object_mut) {
-                    entry.retain(|name, _| !VOLATILE.contains(&name.as_str()));
-                }
+                let entries = comparable(entries);
                 if last.as_ref() != Some(&entries) {
                     tracing::info!(count = texts.len(), "the worker has listed its models");
                     incarnation
@@ -84,6 +82,15 @@ async fn poll(incarnation: &WorkerIncarnation) {
         sleep(pause).await;
         pause = PAUSE.min(pause * 2);
     }
+}
+
+/// A list without its volatile fields and its order: Ollama lists models of the same age in a random order.
+fn comparable(mut entries: Vec<Value>) -> Vec<Value> {
+    for entry in entries.iter_mut().filter_map(Value::as_object_mut) {
+        entry.retain(|name, _| !VOLATILE.contains(&name.as_str()));
+    }
+    entries.sort_by_cached_key(Value::to_string);
+    entries
 }
 
 async fn fetch(incarnation: &WorkerIncarnation) -> Result<Vec<Value>, String> {
@@ -122,6 +129,14 @@ fn entries(body: &[u8]) -> Result<Vec<Value>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn k_mod_1_order_and_volatile_fields_are_no_change() {
+        let list = |data: &str| comparable(serde_json::from_str(data).unwrap());
+        let first = list(r#"[{"id":"a","created":1},{"id":"b"}]"#);
+        assert_eq!(first, list(r#"[{"id":"b"},{"id":"a","created":2}]"#));
+        assert_ne!(first, list(r#"[{"id":"a"},{"id":"b","aliases":["c"]}]"#));
+    }
 
     #[test]
     fn k_mod_1_list_needs_data_within_the_limits() {
