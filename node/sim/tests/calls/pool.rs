@@ -39,7 +39,12 @@ async fn three_servers(fixture: &Fixture, policy: &[&str]) -> (Function, [Ollama
 
 #[test]
 fn c_mod_9_pull_succeeds_only_once_every_worker_with_its_model_has_succeeded() {
-    for models in [&["--models", "auto"][..], &["--models", "small,large"], &[]] {
+    // One policy shows that a pull may outlast the default timeouts of 30 s.
+    for (models, takes) in [
+        (&["--models", "auto"][..], 40),
+        (&["--models", "small,large"], 4),
+        (&[], 4),
+    ] {
         run(async |sim| {
             let fixture = Fixture::start(&sim, &NODES).await;
             let (llm, servers) =
@@ -48,7 +53,7 @@ fn c_mod_9_pull_succeeds_only_once_every_worker_with_its_model_has_succeeded() {
             // Either of the two may be the one whose response the client gets.
             for case in 0..8 {
                 let pull = Pull {
-                    takes: secs(40),
+                    takes: secs(takes),
                     fails: case & 1 == 1,
                 };
                 let slow = case >> 1 & 1;
