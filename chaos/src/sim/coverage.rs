@@ -70,7 +70,7 @@ const FLOORS: &[(&str, u64)] = &[
 const CEILINGS: &[(&str, u64)] = &[("second leader changes after healing", 60)];
 
 /// Limits apply from this number of runs on, ...
-const RUNS_MIN: u64 = 50;
+const RUNS_MIN: u64 = 16;
 
 /// ... and only if they amount to this count, because a few runs may miss a rare event.
 const COUNT_MIN: u64 = 5;
