@@ -1,4 +1,4 @@
-//! Keeps this node's daily totals of calls, slot time and [`tokens`], for `pontoon usage` (O-USE-2).
+//! Keeps this node's daily totals of calls, slot time and tokens, for `pontoon usage` (O-USE-2).
 //!
 //! Calls add to a [`table`] in memory, which is merged into the day's file within 30 s. A file is `usage/YYYY-MM-DD.pb` in the
 //! data directory, and holds the message `UsageRows`.
