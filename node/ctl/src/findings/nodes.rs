@@ -26,7 +26,7 @@ impl Seen {
         problems.extend(
             self.groups
                 .iter()
-                .filter_map(|group| of_group(group, is_broken)),
+                .filter_map(|group| of_group(group, &self.nodes, is_broken)),
         );
         problems.extend(
             self.groups
@@ -201,7 +201,7 @@ fn of_node(node: &pb::Node) -> Option<Finding> {
     }
 }
 
-fn of_group(group: &pb::Group, is_broken: bool) -> Option<Finding> {
+fn of_group(group: &pb::Group, nodes: &[pb::Node], is_broken: bool) -> Option<Finding> {
     let name = &group.name;
     if !group.failed.is_empty() {
         return None;
@@ -210,22 +210,9 @@ fn of_group(group: &pb::Group, is_broken: bool) -> Option<Finding> {
         return Some(cut_off("the queried node", group));
     }
     if !group.connected {
-        let recover = match name.as_str() {
-            "catalog" => "pontoon node recover-catalog".to_owned(),
-            region => format!("pontoon region recover {region}"),
-        };
-        return Some(
-            Finding::problem(
-                kind::QUORUM,
-                name,
-                format!("group {name} has no quorum"),
-                format!(
-                    "start its nodes ({}); if most are permanently lost, see `{recover} --help`",
-                    group.voters.join(", ")
-                ),
-            )
-            .affecting_calls(),
-        );
+        let what = format!("group {name} has no quorum");
+        let cure = cure_without_quorum(group, nodes);
+        return Some(Finding::problem(kind::QUORUM, name, what, cure).affecting_calls());
     }
     if group.leader.is_empty() {
         return Some(Finding::problem(
@@ -245,6 +232,27 @@ fn of_group(group: &pb::Group, is_broken: bool) -> Option<Finding> {
             "start the missing nodes, or add one; a new node needs a few seconds to become a voter",
         )
     })
+}
+
+/// A voter that has lost its log responds, but can't vote. A replica without a log knows no voters.
+fn cure_without_quorum(group: &pb::Group, nodes: &[pb::Node]) -> String {
+    let recover = match group.name.as_str() {
+        "catalog" => "pontoon node recover-catalog".to_owned(),
+        region => format!("pontoon region recover {region}"),
+    };
+    let responds = |name: &String| {
+        nodes
+            .iter()
+            .any(|node| node.name == *name && node.reachable)
+    };
+    if group.voters.iter().all(responds) {
+        format!(
+            "check that all nodes run and reach each other; if most voters have lost their logs, see `{recover} --help`"
+        )
+    } else {
+        let voters = group.voters.join(", ");
+        format!("start its nodes ({voters}); if most are permanently lost, see `{recover} --help`")
+    }
 }
 
 fn has_lost_disk(node: &pb::Node) -> bool {

@@ -104,6 +104,26 @@ fn o_wrn_2_a_node_without_contact_is_not_a_group_without_quorum() {
 }
 
 #[test]
+fn health_advises_starting_voters_only_if_one_is_down() {
+    for (voters, reachable, expected) in [
+        (1, false, "start its nodes (a); "),
+        (1, true, "check that all nodes run"),
+        (0, true, "check that all nodes run"),
+    ] {
+        let seen = Seen {
+            nodes: vec![node("a", reachable, "member"), node("b", true, "member")],
+            groups: vec![group(voters, -1)],
+            ..Seen::default()
+        };
+        let findings = seen.findings(None);
+        let finding = findings.iter().find(|one| one.kind == kind::QUORUM);
+        let cure = &finding.expect("the group has no quorum").cure;
+        assert!(cure.starts_with(expected), "{cure}");
+        assert!(cure.contains("pontoon region recover us-east"), "{cure}");
+    }
+}
+
+#[test]
 fn a_failed_node_can_be_stopped_if_the_others_are_healthy() {
     let mut seen = Seen {
         nodes: vec![node("a", true, "member"), node("b", false, "member")],
