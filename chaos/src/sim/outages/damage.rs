@@ -1,7 +1,8 @@
 //! Damages the end of one node's catalog log. The files must be kept, and the earlier keys must work again: from the other nodes, or
-//! after the recovery that the sole voter asks for (O-DMG-1).
+//! after the recovery that the sole voter asks for (O-DMG-1). Sessions must open again after the operating guide's last step.
 
 use crate::sim::probe::{Probe, RECOVERED_WITHIN};
+use pontoon_raft::store::memory::Held;
 use pontoon_sim::secs;
 
 pub(super) async fn check(probe: &Probe<'_>) {
@@ -20,7 +21,12 @@ pub(super) async fn check(probe: &Probe<'_>) {
     let disk = node.disk();
     if random.percent(50) {
         world.trace(format_args!("{} loses its last writes", node.name));
-        disk.forget(4 + random.below(3));
+        // The latest writes may all be a directory's.
+        for syncs in 4 + random.below(3).. {
+            if !disk.forget(syncs) || disk.holds(0, status.last_log) == Held::Nothing {
+                break;
+            }
+        }
     } else {
         world.trace(format_args!("a bit flips at {}", node.name));
         disk.flip(0, disk.count(0) - 1 - random.below(3), &mut |end| {
@@ -69,5 +75,9 @@ pub(super) async fn check(probe: &Probe<'_>) {
         Ok(())
     };
     probe.expect("damage", RECOVERED_WITHIN, check).await;
+    // Lost writes can also damage the log of the node's directory.
+    world.sim.advance(secs(20)).await;
+    probe.recover_region_if_advised(&node.region).await;
+    probe.expect_recovery().await;
     probe.expect_no_divergence();
 }

@@ -89,6 +89,32 @@ impl Probe<'_> {
         keys
     }
 
+    /// Follows the operating guide if health reports that the region has no quorum: tries each node as the seed, because the command
+    /// rejects one that is empty while another has data.
+    async fn recover_region_if_advised(&self, region: &str) {
+        let leader = self.cluster.leader("catalog").await;
+        let health = leader.command(&["cluster", "health"]).await;
+        let finding = format!("group {region} has no quorum");
+        if !health.is_err_and(|error| error.answer.contains(&finding)) {
+            return;
+        }
+        self.world
+            .trace(format_args!("region {region} is recovered"));
+        for seed in &self.nodes {
+            let command = [
+                "region",
+                "recover",
+                region,
+                "--seed",
+                &seed.name,
+                "--accept-loss",
+            ];
+            if self.admin(&leader, &command).await.is_some() {
+                return;
+            }
+        }
+    }
+
     /// Checks that no replica was ever found to differ.
     fn expect_no_divergence(&self) {
         for node in self

@@ -175,27 +175,7 @@ async fn repair(probe: &Probe<'_>) {
         node.wipe();
         node.start();
         probe.world.sim.advance(secs(20)).await;
-        let seed = probe.cluster.leader("catalog").await;
-        let health = seed.command(&["cluster", "health"]).await;
-        if health.is_err_and(|error| {
-            error
-                .answer
-                .contains(&format!("group {} has no quorum", node.region))
-        }) {
-            probe
-                .admin(
-                    &seed,
-                    &[
-                        "region",
-                        "recover",
-                        &node.region,
-                        "--seed",
-                        &seed.name,
-                        "--accept-loss",
-                    ],
-                )
-                .await;
-        }
+        probe.recover_region_if_advised(&node.region).await;
     }
     probe.expect_recovery().await;
 }
