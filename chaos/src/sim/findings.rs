@@ -13,7 +13,10 @@ const FAULT_LASTS: Duration = secs(60);
 /// Longer than the window of failed calls.
 const CALM_FOR: Duration = secs(370);
 
-/// The check takes nine simulated minutes, so only every twentieth seed gets it. Short lists of seeds include the first of them.
+/// Longer than health shows the failures of a worker without calls, such as one of the scenario that ran before this check.
+const WORKER_FAILURES_SHOWN_FOR: Duration = secs(610);
+
+/// The check takes ten simulated minutes, so only every twentieth seed gets it. Short lists of seeds include the first of them.
 const SEED_INTERVAL: u64 = 20;
 const FIRST_SEED: u64 = 3;
 
@@ -85,7 +88,8 @@ pub(super) async fn check(probe: &Probe<'_>) {
     for node in nodes {
         probe.serves(node, &probe.stateless).await;
     }
-    world.sim.advance(CALM_FOR).await;
+    let shown_for = WORKER_FAILURES_SHOWN_FOR.saturating_sub(world.now() - began);
+    world.sim.advance(CALM_FOR.max(shown_for)).await;
 
     let is_of_layout = |one: &Value| {
         one["severity"] == "warning" && (one["kind"] == "setting" || one["kind"] == "tolerance")
