@@ -39,12 +39,7 @@ async fn three_servers(fixture: &Fixture, policy: &[&str]) -> (Function, [Ollama
 
 #[test]
 fn c_mod_9_pull_succeeds_only_once_every_worker_with_its_model_has_succeeded() {
-    // One policy shows that a pull may outlast the default timeouts of 30 s.
-    for (models, takes) in [
-        (&["--models", "auto"][..], 40),
-        (&["--models", "small,large"], 4),
-        (&[], 4),
-    ] {
+    for models in [&["--models", "auto"][..], &["--models", "small,large"], &[]] {
         run(async |sim| {
             let fixture = Fixture::start(&sim, &NODES).await;
             let (llm, servers) =
@@ -53,7 +48,7 @@ fn c_mod_9_pull_succeeds_only_once_every_worker_with_its_model_has_succeeded() {
             // Either of the two may be the one whose response the client gets.
             for case in 0..8 {
                 let pull = Pull {
-                    takes: secs(takes),
+                    takes: secs(40),
                     fails: case & 1 == 1,
                 };
                 let slow = case >> 1 & 1;
