@@ -16,6 +16,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import textwrap
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -122,7 +123,9 @@ def shell_for(page: Path, needs_cluster: bool) -> Iterator[Shell]:
 
 
 def blocks(page: str) -> list[tuple[str, str]]:
-    return re.findall(r"^```(\w*)\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
+    """The language and the text of each code block, including those in list items."""
+    found = re.findall(r"^( *)```(\w*)\n(.*?)^\1```$", page, re.DOTALL | re.MULTILINE)
+    return [(language, textwrap.dedent(block)) for _, language, block in found]
 
 
 def steps(block: str) -> list[tuple[str, str]]:
