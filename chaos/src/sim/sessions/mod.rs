@@ -14,7 +14,7 @@ use futures::future::join_all;
 use plan::{IDLE, Plan, RESTART_TIME, WINDOW};
 use pontoon_net::clock;
 use pontoon_sim::{Cluster, Function, Node, Sidecar, Worker, secs};
-use records::{NEVER, Records, Reservation, Stay};
+use records::{NEVER, Records, Reservation, Stay, Visit};
 use std::cell::RefCell;
 use std::time::Duration;
 
@@ -131,13 +131,22 @@ impl Scenario<'_> {
             let number = random.below(self.nodes.len());
             let node = &self.nodes[number];
             let began = world.now();
-            self.record_interruption(number);
             if random.percent(70) {
                 world.trace(format_args!("{} is stopped", node.name));
                 world.count("graceful restarts");
+                // A cluster's only node keeps its connections until no call is in flight (O-DRN-1b).
+                let is_alone = self.nodes.len() == 1;
+                if !is_alone {
+                    // A sleeping client does not acknowledge the GOAWAY, so its session may become idle first.
+                    self.record_interruption(number, began, |visit| !visit.is_asleep);
+                }
                 node.stop().await;
+                if is_alone {
+                    self.record_interruption(number, began, |_| true);
+                }
             } else {
                 world.trace(format_args!("{} is killed", node.name));
+                self.record_interruption(number, began, |_| true);
                 node.kill();
             }
             world.sim.advance(random.millis(100..3_000)).await;
@@ -146,16 +155,18 @@ impl Scenario<'_> {
         }
     }
 
-    fn record_interruption(&self, node: usize) {
+    /// Records that a node ends its connections now. Their sessions' windows have started no earlier than `began`.
+    fn record_interruption(&self, node: usize, began: Duration, is_affected: fn(&Visit) -> bool) {
         let now = self.world.now();
         let reservation = Reservation {
-            against_others: now + WINDOW.max(self.plan.protect),
-            against_user: now + WINDOW,
+            against_others: began + WINDOW.max(self.plan.protect),
+            against_user: began + WINDOW,
         };
         for visit in self.records.borrow_mut().visits.values_mut() {
-            if visit
-                .connection
-                .is_some_and(|(at, last_call)| at == node && now + secs(2) < last_call + IDLE)
+            if is_affected(visit)
+                && visit
+                    .connection
+                    .is_some_and(|(at, last_call)| at == node && now + secs(2) < last_call + IDLE)
             {
                 let registered = visit.reservations.last().map_or(now, |(from, _)| *from);
                 visit

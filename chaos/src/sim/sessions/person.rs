@@ -295,7 +295,9 @@ impl Actor<'_> {
         self.connect
             .iter()
             .for_each(|connect| connect.process.pause());
+        self.record(|visit, _| visit.is_asleep = true);
         world.sim.advance(duration).await;
+        self.record(|visit, _| visit.is_asleep = false);
         world.sim.network().set_isolated(laptop, false);
         self.connect
             .iter()

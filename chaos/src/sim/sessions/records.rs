@@ -30,6 +30,8 @@ pub(super) struct Reservation {
 pub(super) struct Visit {
     pub(super) user: usize,
     pub(super) is_named: bool,
+    /// Its client is asleep now, and responds to nothing.
+    pub(super) is_asleep: bool,
     /// Each applies from its time on, until the next one.
     pub(super) reservations: Vec<(Duration, Reservation)>,
     /// Each applies from its time on: a node has stopped under the client's connection.
