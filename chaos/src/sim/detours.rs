@@ -142,6 +142,14 @@ fn draw_unreachable(random: &Random, nodes: &[Node], ending: Ending) -> Option<u
     let regions: BTreeSet<&str> = nodes.iter().map(|node| &*node.region).collect();
     (ending != Ending::Flaps && regions.len() != 2 && random.percent(30))
         .then(|| random.below(nodes.len()))
+        .filter(|index| is_replaceable(&nodes[*index]))
+}
+
+/// Whether each directory keeps its quorum without the node. After `region survive zone`, it may be a region's only voter.
+fn is_replaceable(node: &Node) -> bool {
+    let regions = node.groups().expect("it runs").regions();
+    let mut statuses = regions.into_iter().map(|(_, group)| group.status());
+    statuses.all(|status| !status.votes || status.voters.len() >= 3)
 }
 
 /// Blocks the connections of all other nodes to one node.
