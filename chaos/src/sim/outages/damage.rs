@@ -2,8 +2,10 @@
 //! after the recovery that the sole voter asks for (O-DMG-1). Sessions must open again after the operating guide's last step.
 
 use crate::sim::probe::{Probe, RECOVERED_WITHIN};
+use pontoon_raft::group::Status;
 use pontoon_raft::store::memory::Held;
 use pontoon_sim::secs;
+use std::collections::BTreeSet;
 
 pub(super) async fn check(probe: &Probe<'_>) {
     let Probe {
@@ -16,10 +18,17 @@ pub(super) async fn check(probe: &Probe<'_>) {
     let node = random.pick(nodes);
     probe.create_keys(node, 8).await;
     world.sim.advance(secs(2)).await;
-    let status = node.groups().expect("it runs").catalog().status();
+    let groups = node.groups().expect("it runs");
+    let status = groups.catalog().status();
+    let is_sole_in_directory = groups
+        .regions()
+        .into_iter()
+        .any(|(_, group)| is_sole_voter(&group.status()));
+    drop(groups);
     node.kill();
     let disk = node.disk();
-    if random.percent(50) {
+    let loses_writes = random.percent(50);
+    if loses_writes {
         world.trace(format_args!("{} loses its last writes", node.name));
         // The latest writes may all be a directory's.
         for syncs in 4 + random.below(3).. {
@@ -44,7 +53,7 @@ pub(super) async fn check(probe: &Probe<'_>) {
     {
         return world.fail("damage", "the damaged catalog was not set aside");
     }
-    if status.votes && status.voters.len() == 1 {
+    if is_sole_voter(&status) {
         world.count("damaged sole voters");
         let exit = node.process().exit();
         if !exit
@@ -75,9 +84,17 @@ pub(super) async fn check(probe: &Probe<'_>) {
         Ok(())
     };
     probe.expect("damage", RECOVERED_WITHIN, check).await;
-    // Lost writes can also damage the log of the node's directory.
-    world.sim.advance(secs(20)).await;
-    probe.recover_region_if_advised(&node.region).await;
+    // Lost writes can also damage a directory's log.
+    if loses_writes && is_sole_in_directory {
+        world.sim.advance(secs(20)).await;
+        for region in BTreeSet::from_iter(nodes.iter().map(|node| &node.region)) {
+            probe.recover_region_if_advised(region).await;
+        }
+    }
     probe.expect_recovery().await;
     probe.expect_no_divergence();
+}
+
+fn is_sole_voter(status: &Status) -> bool {
+    status.votes && status.voters.len() == 1
 }

@@ -53,7 +53,8 @@ pub(super) async fn check(world: &World) {
         1 => Box::pin(restore::check(&probe)).await,
         _ => Box::pin(lasting::check(&mut probe)).await,
     }
-    if !world.has_failed() && probe.random.percent(FINDINGS_PERCENT) {
+    let has_old_copy = probe.nodes.iter().any(restore::is_old_copy);
+    if !world.has_failed() && !has_old_copy && probe.random.percent(FINDINGS_PERCENT) {
         Box::pin(findings::check(&probe)).await;
     }
 }

@@ -74,16 +74,18 @@ pub(super) async fn check(probe: &Probe<'_>) {
     probe
         .expect("divergence", secs(5), async || check_replicas(probe).await)
         .await;
-    // A node exits if the catalog knows later starts of it (H-38). The quorum may then be lost, which other tests cover.
-    let is_old_copy = |node: &Node| {
-        node.process()
-            .exit()
-            .is_some_and(|exit| exit.text.contains("data directory"))
-    };
+    // The quorum may then be lost, which other tests cover.
     if nodes.iter().any(is_old_copy) {
         return world.count("restores after which a node exits");
     }
     repair(probe).await;
+}
+
+/// Whether a node has exited because the catalog knows later starts of it (H-38).
+pub(super) fn is_old_copy(node: &Node) -> bool {
+    node.process()
+        .exit()
+        .is_some_and(|exit| exit.text.contains("data directory"))
 }
 
 /// Writes to all groups. After one restart, the lost entries have the same terms as those that will replace them, and after more, higher ones.
