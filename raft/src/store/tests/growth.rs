@@ -8,6 +8,10 @@ const SNAPSHOT_EVERY: u64 = 5_000;
 
 const BATCH: u64 = 50;
 
+/// The limit of the file's size in bytes, while a gigabyte passes through it. The size varies between 20 and 30 MB with the timing of
+/// sled's threads, so the test compares the halves of a run, and not single spans.
+const FILE_MAX: u64 = 35_000_000;
+
 /// A log, with the typical size of its entries and the number of its batches for each of the catalog's.
 struct Written {
     log: Log,
@@ -67,7 +71,8 @@ async fn the_file_of_purged_logs_levels_off() {
         eprintln!("span {span}: {} MB", *peak / 1_000_000);
     }
     store.close().await;
-    let (early, late) = peaks.split_at(3);
-    let most = |peaks: &[u64]| peaks.iter().copied().max().unwrap();
-    assert!(most(late) <= most(early) * 5 / 4, "{peaks:?}");
+    assert!(peaks.iter().all(|peak| *peak < FILE_MAX), "{peaks:?}");
+    let (early, late) = peaks.split_at(peaks.len() / 2);
+    let total = |peaks: &[u64]| peaks.iter().sum::<u64>();
+    assert!(total(late) <= total(early) * 13 / 10, "{peaks:?}");
 }
