@@ -88,7 +88,10 @@ pub enum Output {
 
 impl CommonOptions {
     fn home(&self) -> Result<PathBuf, Error> {
-        self.dir.clone().map_or_else(folder::home, Ok)
+        // The servers run in other working directories.
+        let absolute =
+            |dir| std::path::absolute(dir).map_err(|error| Error::file("resolve", dir, &error));
+        self.dir.as_deref().map_or_else(folder::home, absolute)
     }
 
     /// Formats results; `text` is their form as tables.
