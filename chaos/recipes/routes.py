@@ -61,6 +61,8 @@ SERVERS = {
                 ("DELETE", "/api/delete", {"model": "", "name": "made"}),
             ],
             "/api/delete": [("DELETE", "/api/delete", {"model": "unknown"})],
+            # With a prompt, a text model would generate without a limit.
+            "/v1/images/generations": [("POST", "/v1/images/generations", {"model": "tiny:latest"})],
         },
     ),
 }
