@@ -28,7 +28,7 @@ pub struct ApiArgs {
         help_heading = "Connection and output"
     )]
     pub context: Option<String>,
-    /// DNS servers to use [default: those in /etc/resolv.conf].
+    /// DNS servers to use [default: the system's].
     #[arg(
         long,
         env = "PONTOON_DNS",

@@ -334,6 +334,7 @@ const VERSION_NAME: &str =
 /// The arguments of `pontoon version set`.
 #[derive(Args, Clone, Debug)]
 #[command(group = clap::ArgGroup::new("change").args(Mutable::ids()).args(["name", "state", "regions", "sessions", "rate", "burst"]).multiple(true).required(true))]
+#[command(override_usage = "pontoon version set <ID> <OPTIONS>")]
 pub struct SetVersion {
     /// Id, name or FUNCTION/NAME of the version.
     pub id: String,

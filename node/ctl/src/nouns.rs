@@ -27,7 +27,7 @@ pub enum Noun {
     ///
     /// Each node keeps daily totals for 90 days. Example: pontoon usage --by user,model --since 30d
     Usage(UsageArgs),
-    /// Shows the cluster, exports and imports its catalog, and pauses the autopilot.
+    /// Checks the cluster's health, exports or imports its catalog, and pauses the autopilot.
     #[command(subcommand)]
     Cluster(ClusterVerb),
     /// Shows the Raft groups: the catalog and one per region.

@@ -32,23 +32,41 @@ pub struct Options {
         value_name = "ADDRESS",
         required_unless_present = "install",
         default_value = "",
-        hide_default_value = true
+        hide_default_value = true,
+        help_heading = "Worker"
     )]
     pub worker: String,
     /// Address of the worker's gRPC port, if it has two, as Triton and MLServer do. All other calls go to --worker, over HTTP/1.1
-    #[arg(long, value_name = "ADDRESS")]
+    #[arg(long, value_name = "ADDRESS", help_heading = "Worker")]
     pub grpc_worker: Option<String>,
-    /// File with the CA of the worker's certificate, for https://
-    #[arg(long, value_name = "PATH")]
-    pub worker_ca_file: Option<PathBuf>,
+    /// Name of the worker in lists. A second sidecar with the same name and worker process stands by [default: its address]
+    #[arg(long, value_name = "NAME", help_heading = "Worker")]
+    pub name: Option<String>,
+    /// Maximum number of concurrent sessions, 1 to 16384; the version's own limit applies too
+    #[arg(long, value_name = "N", help_heading = "Worker")]
+    pub slots: Option<u32>,
+    /// Mark a slow or rented worker as a spare: it gets a stateless call only once that has waited this long for the others,
+    /// and a session only if they have no unused slot
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, help_heading = "Worker")]
+    pub spare_after: Option<Duration>,
     /// Host header for the worker, such as localhost:8000 for a server that rejects other names. Origin, Referer and Location are
     /// rewritten to match [default: the host that the client called]
-    #[arg(long, value_name = "HOST")]
+    #[arg(long, value_name = "HOST", help_heading = "Worker")]
     pub host: Option<String>,
+    /// File with the CA of the worker's certificate, for https://
+    #[arg(long, value_name = "PATH", help_heading = "Worker")]
+    pub worker_ca_file: Option<PathBuf>,
     /// File with the server's own API key, as given to `llama-server --api-key` or vLLM. Calls without an authorization
     /// header of their own get it as a bearer token. It is read again when the worker restarts
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", help_heading = "Worker")]
     pub server_key_file: Option<PathBuf>,
+
+    /// File with the worker token
+    #[arg(long, value_name = "PATH", help_heading = "Cluster and credentials")]
+    pub worker_token_file: Option<PathBuf>,
+    /// File with the worker key, or with a worker token of which only the key is used
+    #[arg(long, value_name = "PATH", help_heading = "Cluster and credentials")]
+    pub worker_key_file: Option<PathBuf>,
     /// Worker ports of nodes, or of load balancers in front of them: HOST:PORT, an SRV name such as
     /// _pontoon-worker._tcp.eu.example.com, or https://HOST[/PATH] for an ingress or CDN. The sidecar attaches to two nodes or
     /// more, first in its own region [default: the token's]
@@ -56,116 +74,139 @@ pub struct Options {
         long,
         visible_alias = "node",
         value_name = "ADDRESS,...",
-        value_delimiter = ','
+        value_delimiter = ',',
+        help_heading = "Cluster and credentials"
     )]
     pub nodes: Vec<String>,
     /// Home region of the worker [default: the token's]
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", help_heading = "Cluster and credentials")]
     pub region: Option<String>,
-    /// Id of the function version that the worker runs; if given, a key for another version is rejected
-    #[arg(long, value_name = "UUID")]
-    pub version_id: Option<String>,
-    /// Maximum number of concurrent sessions, 1 to 16384; the version's own limit applies too
-    #[arg(long, value_name = "N")]
-    pub slots: Option<u32>,
-    /// Mark a slow or rented worker as a spare: it gets a stateless call only once that has waited this long for the others,
-    /// and a session only if they have no unused slot
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
-    pub spare_after: Option<Duration>,
-    /// Minimum number of idle connections to each attached node, 0 to 64. They save a call the round trips of a dial
-    /// [default: one for each slot, at most 8]
-    #[arg(long, value_name = "N")]
-    pub spare_tunnels: Option<u32>,
-    /// Name of the worker in lists. A second sidecar with the same name and worker process stands by [default: its address]
-    #[arg(long, value_name = "NAME")]
-    pub name: Option<String>,
-    /// Health check for the worker: auto (any response; a 503 from GET /health delays the start, and later ejects the worker),
-    /// grpc, grpc:SERVICE, http:/PATH (a 2xx) or tcp. On another port: http://HOST:PORT/PATH, https://HOST:PORT/PATH
-    /// (needs --worker-ca-file) or grpc://HOST:PORT[/SERVICE]
-    #[arg(long, value_name = "HOW", default_value = "auto")]
-    pub health: String,
-    /// Time after which a worker is considered dead if it is unreachable, if it responds to no health check and sends
-    /// no data, or if no --canary passes
-    #[arg(long, value_name = "DURATION", default_value = "300s", value_parser = duration::or_seconds)]
-    pub dead_after: Duration,
-    /// Shell command that makes one small inference, such as a curl line. It runs only after calls have stalled, and takes no
-    /// slot. If none exits with 0 within --dead-after, the worker is dead
-    #[arg(long, value_name = "COMMAND", value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    pub canary: Option<String>,
-    /// URL that receives a POST of {"request_id", "reason"} when a session has ended
-    #[arg(long, value_name = "http://HOST:PORT/PATH")]
-    pub on_end: Option<String>,
-    /// URL that receives a POST of {"worker_id", "reason"} when the worker begins to drain, and a DELETE when
-    /// it is undrained
-    #[arg(long, value_name = "http://HOST:PORT/PATH")]
-    pub on_drain: Option<String>,
-    /// Address on which to serve /livez, /readyz and /metrics
-    #[arg(long, value_name = "HOST:PORT")]
-    pub ops: Option<String>,
-    /// Timeout for sessions to end after SIGTERM, and for calls after the worker has closed its port; the remaining ones are aborted
-    #[arg(long, value_name = "DURATION", default_value = "300s", value_parser = duration::or_seconds)]
-    pub drain_timeout: Duration,
-    /// Exit if the worker isn't healthy within this time [default: wait forever]
-    #[arg(long, value_name = "DURATION", value_parser = duration::or_seconds)]
-    pub worker_wait: Option<Duration>,
-    /// File with the worker token
-    #[arg(long, value_name = "PATH")]
-    pub worker_token_file: Option<PathBuf>,
-    /// File with the worker key, or with a worker token of which only the key is used
-    #[arg(long, value_name = "PATH")]
-    pub worker_key_file: Option<PathBuf>,
     /// File with the CA of the nodes' certificates; enables TLS to nodes [default: the token's CA, else
     /// plaintext, or the system's CAs for https://]
-    #[arg(long, env = "PONTOON_CA_FILE", value_name = "PATH")]
+    #[arg(
+        long,
+        env = "PONTOON_CA_FILE",
+        value_name = "PATH",
+        help_heading = "Cluster and credentials"
+    )]
     pub ca_file: Option<PathBuf>,
-    /// HTTP proxy for the connections to nodes, except for hosts in NO_PROXY [default: HTTPS_PROXY, if a
-    /// direct connection fails]
-    #[arg(long, value_name = "http://[USER:PASSWORD@]HOST:PORT")]
-    pub proxy: Option<String>,
-    /// Use the system's TCP congestion control on connections to nodes [default: BBR, if the kernel allows it]
-    #[arg(long)]
-    pub no_bbr: bool,
-    /// Memory for data in flight on all tunnels together, in bytes. If it is used up, transfers slow down
-    #[arg(long, value_name = "BYTES", default_value_t = pontoon_net::budget::DEFAULT)]
-    pub window_bytes: usize,
+    /// Id of the function version that the worker runs; if given, a key for another version is rejected
+    #[arg(long, value_name = "UUID", help_heading = "Cluster and credentials")]
+    pub version_id: Option<String>,
+
     /// Test the path to the nodes, the key and the worker step by step, and exit without attaching. Exit codes: 0 passed, 64 wrong
     /// options, 69 a network step or the worker failed, 77 the key was rejected
-    #[arg(long)]
+    #[arg(long, help_heading = "Setup")]
     pub check: bool,
     /// With --check: one node that passes is enough, as for --install
     #[arg(long, hide = true, requires = "check")]
     pub any_node: bool,
     /// Run --check, and install or upgrade a systemd or Windows service with these options. Without other options, upgrade the
     /// installed ones. On other machines, run in the foreground
-    #[arg(long, conflicts_with_all = ["check", "exit_with_stdin"])]
+    #[arg(long, conflicts_with_all = ["check", "exit_with_stdin"], help_heading = "Setup")]
     pub install: bool,
     /// Drain and remove the service that was installed for this --worker and --name
-    #[arg(long, conflicts_with_all = ["check", "install"])]
+    #[arg(long, conflicts_with_all = ["check", "install"], help_heading = "Setup")]
     pub uninstall: bool,
     /// With --install: the service's user. If that is the worker's, sessions survive upgrades [default: pontoon-worker]
-    #[arg(long, value_name = "NAME", requires = "install")]
+    #[arg(
+        long,
+        value_name = "NAME",
+        requires = "install",
+        help_heading = "Setup"
+    )]
     pub user: Option<String>,
     /// With --install: pass this environment variable to the worker's command; repeatable [default: CUDA_*, HIP_*, HSA_*, NCCL_*,
     /// ROCR_*, HF_*, LLAMA_*, OLLAMA_*, VLLM_* and LD_LIBRARY_PATH, except for secrets]
-    #[arg(long, value_name = "NAME", requires = "install")]
+    #[arg(
+        long,
+        value_name = "NAME",
+        requires = "install",
+        help_heading = "Setup"
+    )]
     pub env: Vec<String>,
     /// With --install: read the user's environment from standard input, as `env -0` prints it
     #[arg(long, hide = true, requires = "install")]
     pub env_on_stdin: bool,
-    /// DNS servers to use [default: those in /etc/resolv.conf]
+
+    /// Health check for the worker: auto (any response; a 503 from GET /health delays the start, and later ejects the worker),
+    /// grpc, grpc:SERVICE, http:/PATH (a 2xx) or tcp. On another port: http://HOST:PORT/PATH, https://HOST:PORT/PATH
+    /// (needs --worker-ca-file) or grpc://HOST:PORT[/SERVICE]
+    #[arg(
+        long,
+        value_name = "HOW",
+        default_value = "auto",
+        help_heading = "Health"
+    )]
+    pub health: String,
+    /// Time after which a worker is considered dead if it is unreachable, if it responds to no health check and sends
+    /// no data, or if no --canary passes
+    #[arg(long, value_name = "DURATION", default_value = "300s", value_parser = duration::or_seconds, help_heading = "Health")]
+    pub dead_after: Duration,
+    /// Shell command that makes one small inference, such as a curl line. It runs only after calls have stalled, and takes no
+    /// slot. If none exits with 0 within --dead-after, the worker is dead
+    #[arg(long, value_name = "COMMAND", value_parser = clap::builder::NonEmptyStringValueParser::new(), help_heading = "Health")]
+    pub canary: Option<String>,
+    /// Exit if the worker isn't healthy within this time [default: wait forever]
+    #[arg(long, value_name = "DURATION", value_parser = duration::or_seconds, help_heading = "Health")]
+    pub worker_wait: Option<Duration>,
+    /// Address on which to serve /livez, /readyz and /metrics
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Health")]
+    pub ops: Option<String>,
+
+    /// URL that receives a POST of {"request_id", "reason"} when a session has ended
+    #[arg(
+        long,
+        value_name = "http://HOST:PORT/PATH",
+        help_heading = "Sessions and shutdown"
+    )]
+    pub on_end: Option<String>,
+    /// Restart the worker after each session, so that each has a process of its own; one session at a time
+    #[arg(long, requires = "command", help_heading = "Sessions and shutdown")]
+    pub recycle: bool,
+    /// URL that receives a POST of {"worker_id", "reason"} when the worker begins to drain, and a DELETE when
+    /// it is undrained
+    #[arg(
+        long,
+        value_name = "http://HOST:PORT/PATH",
+        help_heading = "Sessions and shutdown"
+    )]
+    pub on_drain: Option<String>,
+    /// Timeout for sessions to end after SIGTERM, and for calls after the worker has closed its port; the remaining ones are aborted
+    #[arg(long, value_name = "DURATION", default_value = "300s", value_parser = duration::or_seconds, help_heading = "Sessions and shutdown")]
+    pub drain_timeout: Duration,
+    /// Exit immediately when standard input closes, for example when the parent process dies
+    #[arg(long, help_heading = "Sessions and shutdown")]
+    pub exit_with_stdin: bool,
+
+    /// HTTP proxy for the connections to nodes, except for hosts in NO_PROXY [default: HTTPS_PROXY, if a
+    /// direct connection fails]
+    #[arg(
+        long,
+        value_name = "http://[USER:PASSWORD@]HOST:PORT",
+        help_heading = "Network"
+    )]
+    pub proxy: Option<String>,
+    /// DNS servers to use [default: the system's]
     #[arg(
         long,
         env = "PONTOON_DNS",
         value_name = "IP:PORT,...",
-        value_delimiter = ','
+        value_delimiter = ',',
+        help_heading = "Network"
     )]
     pub dns: Vec<SocketAddr>,
-    /// Exit immediately when standard input closes, for example when the parent process dies
-    #[arg(long)]
-    pub exit_with_stdin: bool,
-    /// Restart the worker after each session, so that each has a process of its own; one session at a time
-    #[arg(long, requires = "command")]
-    pub recycle: bool,
+    /// Minimum number of idle connections to each attached node, 0 to 64. They save a call the round trips of a dial
+    /// [default: one for each slot, at most 8]
+    #[arg(long, value_name = "N", help_heading = "Network")]
+    pub spare_tunnels: Option<u32>,
+    /// Use the system's TCP congestion control on connections to nodes [default: BBR, if the kernel allows it]
+    #[arg(long, help_heading = "Network")]
+    pub no_bbr: bool,
+    /// Memory for data in flight on all tunnels together, in bytes. If it is used up, transfers slow down
+    #[arg(long, value_name = "BYTES", default_value_t = pontoon_net::budget::DEFAULT, help_heading = "Network")]
+    pub window_bytes: usize,
+
     /// Command that starts the worker. It is restarted when it exits, and stopped with the sidecar
     #[arg(last = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,

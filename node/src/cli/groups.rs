@@ -1,7 +1,6 @@
 //! Groups the commands by task in `pontoon --help`. clap can group only options.
 
 use clap::Command;
-use std::fmt::Write as _;
 
 const GROUPS: [(&str, &[&str]); 6] = [
     (
@@ -28,23 +27,26 @@ const GROUPS: [(&str, &[&str]); 6] = [
 pub(super) fn apply(command: Command) -> Command {
     let header = *command.get_styles().get_header();
     let literal = *command.get_styles().get_literal();
-    let mut text = String::new();
+    // clap aligns and wraps one list of all commands, and the titles are then inserted.
+    let entries = names().map(|name| {
+        let about = command.find_subcommand(name).and_then(Command::get_about);
+        Command::new(name).about(about.cloned().unwrap_or_default())
+    });
+    let mut list = Command::new("list")
+        .subcommands(entries)
+        .disable_help_subcommand(true)
+        .help_template("{subcommands}");
+    let mut text = list.render_help().ansi().to_string();
     for (title, names) in GROUPS {
-        let _infallible = writeln!(text, "{header}{title}:{header:#}");
-        for name in names {
-            let about = command.find_subcommand(name).and_then(Command::get_about);
-            let about = about.map(ToString::to_string).unwrap_or_default();
-            let _infallible = writeln!(text, "  {literal}{name:<13}{literal:#}{about}");
-        }
-        text.push('\n');
+        let first = format!("  {literal}{}{literal:#}", names[0]);
+        text = text.replacen(&first, &format!("\n{header}{title}:{header:#}\n{first}"), 1);
     }
     let options = format!("{header}Options:{header:#}\n{{options}}");
     command.help_template(format!(
-        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{text}{options}{{after-help}}"
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n{text}\n{options}{{after-help}}"
     ))
 }
 
-#[cfg(test)]
 pub(super) fn names() -> impl Iterator<Item = &'static str> {
     GROUPS
         .into_iter()

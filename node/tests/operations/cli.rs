@@ -91,6 +91,22 @@ fn help_and_version_print_to_stdout_and_succeed() {
 }
 
 #[test]
+fn help_of_every_command_wraps_to_the_terminal() {
+    let reference = include_str!("../../../docs/reference/cli.md");
+    let commands = reference
+        .lines()
+        .filter_map(|line| Some(line.split_once("## pontoon ")?.1));
+    for command in commands.chain([""]) {
+        let args: Vec<_> = command.split_whitespace().chain(["--help"]).collect();
+        let help = pontoon(&args, &[("COLUMNS", "80")]).stdout;
+        let help = String::from_utf8(help).expect("UTF-8");
+        assert!(help.contains("Usage: pontoon"), "{command}: {help}");
+        let long = help.lines().find(|line| line.chars().count() > 80);
+        assert_eq!(long, None, "{command}");
+    }
+}
+
+#[test]
 fn missing_token_error_names_the_variable_and_the_flag() {
     let (code, stderr) = failed(&["node", "list"], &[]);
     assert_eq!(code, 64);
