@@ -195,7 +195,7 @@ pub enum KeyVerb {
         expires_in: Option<Duration>,
         /// Route all calls with this client key to one session at a time, for clients that use several
         /// connections for one conversation. In a cluster with several regions, restrict the function's
-        /// versions to one: see `version regions`.
+        /// versions to one: see `version set --regions`.
         #[arg(long)]
         one_session: bool,
         /// Let this client key mint session tokens and links, for a backend that must keep its key out of browsers.
@@ -342,10 +342,11 @@ pub struct SetVersion {
     pub mutable: Mutable,
     #[arg(long, help = VERSION_NAME, value_parser = NonEmptyStringValueParser::new())]
     pub name: Option<String>,
-    /// Whether the version can be called.
+    /// Whether the version can be called. Open sessions continue.
     #[arg(long, value_enum)]
     pub state: Option<VersionState>,
-    /// Regions for new sessions: any, home, or a list in the order in which they are tried.
+    /// Regions for new sessions: any (the nearest with a free slot), home (only the one that the client has called), or a list in
+    /// the order in which they are tried. Open sessions are unaffected.
     #[arg(long, value_name = "any|home|REGION,...", value_delimiter = ',', value_parser = NonEmptyStringValueParser::new())]
     pub regions: Vec<String>,
     #[command(flatten)]
@@ -486,11 +487,14 @@ pub enum VersionVerb {
         #[command(flatten)]
         api: ApiArgs,
     },
+    // `Set` covers the hidden commands, which remain for existing scripts.
     /// Names or renames a version; its id does not change.
+    #[command(hide = true)]
     Rename(Rename),
     /// Limits a version's new sessions on all nodes, or shows the limits if no flag is given.
     ///
     /// Limits without a flag keep their values. Resumed sessions are not limited.
+    #[command(hide = true)]
     Limit {
         /// Id, name or FUNCTION/NAME of the version.
         id: String,
@@ -503,6 +507,7 @@ pub enum VersionVerb {
         api: ApiArgs,
     },
     /// Sets the regions for a version's new sessions; open sessions are unaffected.
+    #[command(hide = true)]
     Regions {
         /// Id, name or FUNCTION/NAME of the version.
         id: String,
@@ -525,6 +530,7 @@ pub enum VersionVerb {
     /// Sets how long a version's sessions keep their slots after their clients disconnect.
     ///
     /// After that, a session can still be resumed until another call needs its slot, for up to 10 minutes.
+    #[command(hide = true)]
     Protect {
         /// Id, name or FUNCTION/NAME of the version.
         id: String,
@@ -540,6 +546,7 @@ pub enum VersionVerb {
     /// Sets how long an unreachable worker of a version keeps its sessions and streams.
     ///
     /// It applies to attached workers within seconds. A worker that is already unreachable keeps its deadline.
+    #[command(hide = true)]
     Grace {
         /// Id, name or FUNCTION/NAME of the version.
         id: String,
@@ -571,6 +578,7 @@ pub enum VersionVerb {
         api: ApiArgs,
     },
     /// Activates or deactivates a version; open sessions continue.
+    #[command(hide = true)]
     SetState {
         /// Id, name or FUNCTION/NAME of the version.
         id: String,

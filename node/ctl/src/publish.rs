@@ -138,7 +138,7 @@ async fn version(
         (_, Some(flag)) => format!(
             "exists with another value for {flag}: omit that flag, change it with `pontoon version set`, or add a version with `pontoon version create --function {name} --from VERSION`"
         ),
-        (_, None) => "has no active version: activate one with `pontoon version set-state`".to_owned(),
+        (_, None) => "has no active version: activate one with `pontoon version set ID --state active`".to_owned(),
     };
     Err(CommandError::new(
         Code::Other,

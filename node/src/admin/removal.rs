@@ -137,10 +137,10 @@ impl Context {
             let function = &catalog.function(version.function)?.name;
             names.contains(&region.name).then(|| {
                 format!(
-                    "a version of function {function} loses region {}: if you rebuild it, run `pontoon version regions {} {}`",
+                    "a version of function {function} loses region {}: if you rebuild it, run `pontoon version set {} --regions {}`",
                     region.name,
                     version.id,
-                    names.join(" ")
+                    names.join(",")
                 )
             })
         });

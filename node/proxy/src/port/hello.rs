@@ -125,7 +125,7 @@ pub(super) async fn read_directory(
 pub(super) fn lost(version: VersionId) -> Rejection {
     let text = format!(
         "this worker id was declared lost, and its sessions have ended. If it was unreachable for longer than its version's \
-         --grace, raise that: `pontoon version grace {version} DURATION`"
+         --grace, raise that: `pontoon version set {version} --grace DURATION`"
     );
     (Reason::WorkerId, text)
 }

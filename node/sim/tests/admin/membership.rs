@@ -247,7 +247,7 @@ fn o_reg_1_removal_of_a_region_names_what_depends_on_it() {
         .await;
 
         let repair = format!(
-            "`pontoon version regions {} eu-central us-west`",
+            "`pontoon version set {} --regions eu-central,us-west`",
             function.version
         );
         let dependents = ["workers stop serving: gpu", &session, &repair];

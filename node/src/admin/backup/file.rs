@@ -237,14 +237,14 @@ impl Export {
             let before = names.clone();
             names.retain(|name| exists(name));
             let undo = format!(
-                "once {} have nodes, run `pontoon version regions {id} {}`",
+                "once {} have nodes, run `pontoon version set {id} --regions {}`",
                 before.join(" and "),
-                before.join(" ")
+                before.join(",")
             );
             if names.is_empty() {
                 version.regions = Regions::Any;
                 version.state = VersionState::Inactive;
-                notes.push(format!("version {id} is inactive, because none of its regions exists: {undo} and `pontoon version set-state {id} active`"));
+                notes.push(format!("version {id} is inactive, because none of its regions exists: {undo} and `pontoon version set {id} --state active`"));
             } else if *names != before {
                 notes.push(format!(
                     "version {id} is limited to {}: {undo}",

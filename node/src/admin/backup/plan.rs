@@ -472,17 +472,14 @@ fn shown(value: Option<&Value>) -> String {
 /// The advice for a field that differs.
 fn remedy(noun: &str, field: &str) -> String {
     let verbs = match (noun, field) {
-        ("tenant" | "function" | "version", "name") => "rename",
+        ("tenant" | "function", "name") => "rename",
         ("tenant", "suspended") => "suspend` or `resume",
-        ("tenant" | "version", "limit") => "limit",
+        ("tenant", "limit") => "limit",
         ("tenant", "trusts" | "trust_rules") => "trust` or `distrust",
         ("function", "weights") => "weigh",
         ("function", "aliases") => "alias",
         ("function", "shared_with") => "share` or `unshare",
-        ("version", "protect_ms") => "protect",
-        ("version", "grace_ms") => "grace",
-        ("version", "regions") => "regions",
-        ("version", "state") => "set-state",
+        ("version", "name" | "limit" | "protect_ms" | "grace_ms" | "regions" | "state") => "set",
         ("version", "policy" | "packs" | "per_user" | "retries" | "no_ejection") => "set",
         _ => return "it can't be changed: import into a cluster that lacks this one".to_owned(),
     };

@@ -348,7 +348,7 @@ fn a_conflict_is_reported_once_with_its_remedy() {
     );
     let said = conflict(&other, &export);
     assert!(said.contains("\"inactive\" here and \"active\""), "{said}");
-    assert!(said.contains("pontoon version set-state"), "{said}");
+    assert!(said.contains("`pontoon version set`"), "{said}");
 }
 
 #[test]
