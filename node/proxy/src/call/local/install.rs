@@ -136,10 +136,14 @@ pub(crate) async fn respond<J: SessionService>(
             StatusCode::SERVICE_UNAVAILABLE,
             "this node can't verify tokens at present: retry later",
         ),
-        Some(_) if !may_download(cx, request).await => text(
-            StatusCode::FORBIDDEN,
-            "the worker token is invalid, revoked or expired: get one with `pontoon publish --new-keys`, or send a valid client key",
-        ),
+        Some(_) if !may_download(cx, request).await => {
+            let message = if bearer(request).is_some_and(is_client_key) {
+                "the client key is invalid, revoked or expired: ask the operator for a new one"
+            } else {
+                "the worker token is invalid, revoked or expired: get one with `pontoon publish --new-keys`"
+            };
+            text(StatusCode::FORBIDDEN, message)
+        }
         Some(platform) => download(installer, platform).await,
     };
     let length = HeaderValue::from(response.body().len());
@@ -149,14 +153,22 @@ pub(crate) async fn respond<J: SessionService>(
     response
 }
 
+fn bearer(request: &request::Parts) -> Option<&str> {
+    let header = request.headers.get(AUTHORIZATION)?;
+    header.to_str().ok()?.strip_prefix("Bearer ")
+}
+
+fn is_client_key(bearer: &str) -> bool {
+    key::check(bearer) == Ok(key::KeyClass::Client)
+}
+
 async fn may_download<J: SessionService>(cx: &Context<J>, request: &request::Parts) -> bool {
-    let header = request.headers.get(AUTHORIZATION);
-    let Some(bearer) = header.and_then(|value| value.to_str().ok()?.strip_prefix("Bearer ")) else {
+    let Some(bearer) = bearer(request) else {
         return false;
     };
     let token = WorkerToken::parse(bearer).ok();
     // Other text must not cause a read from the leader.
-    if token.is_none() && key::check(bearer) != Ok(key::KeyClass::Client) {
+    if token.is_none() && !is_client_key(bearer) {
         return false;
     }
     let hash = key::hash(token.as_ref().map_or(bearer, |token| &token.key));
