@@ -92,7 +92,8 @@ mod tests {
     }
 
     #[test]
-    #[cfg(target_os = "linux")]
+    #[cfg(unix)]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
     fn c_lsn_3_the_soft_limit_is_raised_to_the_hard_one() {
         let raised = raise();
         let now = rustix::process::getrlimit(rustix::process::Resource::Nofile);

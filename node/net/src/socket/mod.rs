@@ -176,6 +176,14 @@ pub fn set_user_timeout(stream: &TcpStream) -> io::Result<()> {
 }
 
 #[cfg(test)]
+#[cfg(not(target_os = "linux"))]
+#[test]
+#[ignore = "needs Linux"]
+fn socket_options_reach_the_kernel() {
+    panic!("the tests of this module read options that only Linux has");
+}
+
+#[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests {
     use super::*;
