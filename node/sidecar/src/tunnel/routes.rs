@@ -181,6 +181,14 @@ impl Routes {
         unknown.next().map(|(at, _)| at)
     }
 
+    /// Whether this address is known to belong to the cluster. An advertised one may lead to another server in this network.
+    pub(crate) fn is_proven(&self, now: Duration, node: &str, address: &str) -> bool {
+        self.attached.iter().any(|known| known == address)
+            || self
+                .took(now, node, address)
+                .is_some_and(|took| took < TRIED)
+    }
+
     /// The dial time to a node through this address, if there is a recent measurement.
     fn took(&self, now: Duration, node: &str, address: &str) -> Option<Duration> {
         self.recent(now, node, address).map(|known| known.took)

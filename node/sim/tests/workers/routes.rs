@@ -118,3 +118,40 @@ fn k_con_3_slower_relays_are_tried_once_each() {
         assert_eq!(routes, ["n1", "n2", "n3", "n3", "n3"]);
     });
 }
+
+#[test]
+fn k_con_11_rejected_ticket_is_not_presented_to_relays() {
+    run(async |sim| {
+        let cluster = Cluster::new(&sim, &Cluster::ONE_REGION);
+        let node = &cluster.nodes()[0];
+        let proxy = LoadBalancer::start(&sim, "slow", &[node.address("worker")]);
+        sim.network().set_delay(proxy.address.ip(), millis(10));
+        node.set("advertise.worker", proxy.address.to_string());
+        let fixture = Fixture::of(cluster).await;
+        let function = fixture.function(&["--slots", "64"]).await;
+        fixture
+            .attach(&function, "worker", &["--spare-tunnels", "0"])
+            .await;
+
+        let (sender, dialed) = std::sync::mpsc::channel();
+        sim.network()
+            .observe_connections(move |one| drop(sender.send(one)));
+
+        // Some clients leave while their CONNECT is in flight. The others keep their tunnels, so that each call needs a dial.
+        let headers = function.headers(&[]);
+        let mut connections = Vec::new();
+        for patience in (1..40).rev() {
+            let connection = fixture.client.connect(&fixture.nodes[0]).await;
+            let call = tokio::time::timeout(millis(5 * patience), connection.sum(&headers, 1));
+            if call.await.is_ok() {
+                connections.push(connection);
+            }
+        }
+        let rejected = dialed.try_iter().filter(|one| {
+            one.client() == "worker-sidecar" && one.first_bytes()[1].starts_with("HTTP/1.1 403")
+        });
+        let servers: Vec<_> = rejected.map(|one| one.server().to_owned()).collect();
+        assert!(!servers.is_empty());
+        assert!(servers.iter().all(|server| server == "slow"), "{servers:?}");
+    });
+}

@@ -411,6 +411,7 @@ async fn try_routes(
 ) -> Result<NodeConnection, String> {
     let started = clock::now();
     let routes = incarnation.routes().order(incarnation.age(), &order.urls);
+    let node = order.urls.first().map_or("", String::as_str);
     let accepted: Vec<_> = routes.iter().map(|_| AtomicBool::new(false)).collect();
     let mut waiting = routes.iter().zip(&accepted);
     let mut dialed: Vec<&String> = Vec::new();
@@ -468,8 +469,6 @@ async fn try_routes(
             Ok(tunnel) => {
                 let mut routes = incarnation.routes();
                 let now = incarnation.age();
-                let node = order.urls.first();
-                let node = node.map_or("", String::as_str);
                 // Dials that began earlier were slower; later ones had too little time to tell.
                 for slow in dialed.into_iter().take(ahead) {
                     routes.overtaken(now, node, slow);
@@ -480,7 +479,16 @@ async fn try_routes(
                 tracing::debug!(session = %order.id, url, ?took, "a tunnel is open");
                 return Ok(tunnel);
             }
-            Err(error) => causes.push(format!("{url}: {error}")),
+            Err(error) => {
+                causes.push(format!("{url}: {error}"));
+                // Only its issuer rejects the ticket of a link, and all routes lead there.
+                if order.is_link
+                    && Status::of(&error) == Some(403)
+                    && incarnation.routes().is_proven(incarnation.age(), node, url)
+                {
+                    break;
+                }
+            }
         }
     }
     if causes.is_empty() {
