@@ -29,6 +29,9 @@ const PORT: u16 = 10081;
 /// The same for `https://`.
 const TLS_PORT: u16 = 10443;
 
+/// The port of a server with a public certificate, whose URL `publish` prints without one.
+const PUBLIC_PORT: u16 = 443;
+
 /// The connect timeout.
 const DIAL_WITHIN: Duration = Duration::from_secs(5);
 
@@ -47,7 +50,8 @@ pub enum Output {
 /// The options of `pontoon call`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Address of a node or load balancer; use https:// for TLS. The default port is 10081, or 10443 with https://
+    /// Address of a node or load balancer; use https:// for TLS. The default port is 10081. With https://, it is 443, or
+    /// 10443 if there is a CA file
     #[arg(
         long,
         env = "GRPC_GATEWAY_ADDR",
@@ -55,7 +59,7 @@ pub struct Options {
         default_value = "127.0.0.1"
     )]
     pub endpoint: String,
-    /// CA certificate file to verify the server, for https://
+    /// CA certificate file to verify the server, for https:// [default: the system's CAs]
     #[arg(long, env = "PONTOON_CA_FILE", value_name = "PATH")]
     pub ca_file: Option<PathBuf>,
     /// Function to call
@@ -182,9 +186,9 @@ pub async fn run(options: Options) -> Result<(), Error> {
 /// The endpoint and metadata of the calls.
 #[derive(Clone)]
 pub struct CallSettings {
-    /// The address to call. The default port is 10081, or 10443 with `https://`.
+    /// The address to call, as in [`Options::endpoint`].
     pub endpoint: String,
-    /// The CA file for `https://`.
+    /// The CA file for `https://`. `None` trusts the system's CAs.
     pub ca_file: Option<PathBuf>,
     /// The API key.
     pub api_key: String,
@@ -234,14 +238,17 @@ impl Caller {
     /// Connects.
     pub async fn connect(settings: &CallSettings) -> Result<Self, Error> {
         let metadata = metadata(settings)?;
-        let address = address(&settings.endpoint)?;
+        let has_ca_file = settings.ca_file.is_some();
+        let tls_port = if has_ca_file { TLS_PORT } else { PUBLIC_PORT };
+        let address = address(&settings.endpoint, tls_port)?;
         if let Err(error) = address.parse::<http::uri::Authority>() {
             return Err(Error::Usage(format!(
                 "`{address}` is not a valid address: {error}"
             )));
         }
         let is_secure = settings.endpoint.starts_with("https://");
-        let connected = channel(&address, is_secure.then(|| trust(settings)).transpose()?).await;
+        let trust = is_secure.then(|| trust(settings)).transpose()?;
+        let connected = channel(&address, trust, has_ca_file).await;
         let channel = connected.map_err(|cause| Error::Connect {
             endpoint: address,
             cause,
@@ -306,19 +313,27 @@ fn failed(status: Status) -> Error {
 }
 
 fn trust(settings: &CallSettings) -> Result<Trust, Error> {
-    let file = settings.ca_file.as_deref().ok_or_else(|| {
-        let text = "https:// requires the CA that signed the server's certificate: use --ca-file or PONTOON_CA_FILE";
-        Error::Usage(text.to_owned())
-    })?;
-    Trust::open(file).map_err(|problem| Error::Usage(problem.0))
+    let trust = match &settings.ca_file {
+        Some(file) => Trust::open(file),
+        None => Trust::with_system(None),
+    };
+    trust.map_err(|problem| Error::Usage(problem.0))
 }
 
 /// Connects, over TLS if `trust` is set.
-async fn channel(address: &str, trust: Option<Trust>) -> Result<Channel, String> {
+async fn channel(
+    address: &str,
+    trust: Option<Trust>,
+    has_ca_file: bool,
+) -> Result<Channel, String> {
     let stream = socket::dial_wan(address, DIAL_WITHIN).await;
     let stream = stream.map_err(|error| error.to_string())?;
     let stream = match trust {
-        Some(trust) => trust.http2_within(DIAL_WITHIN, stream, address).await?,
+        Some(trust) if has_ca_file => trust.http2_within(DIAL_WITHIN, stream, address).await?,
+        // A public certificate may be a load balancer's. If it is not trusted, the error advises --ca-file.
+        Some(trust) => clock::within(DIAL_WITHIN, trust.ingress_http2(stream, address))
+            .await
+            .ok_or("TLS handshake timed out")??,
         None => Stream::clear(stream),
     };
     grpc::channel(stream, address, |endpoint| endpoint).await
@@ -352,9 +367,9 @@ fn metadata(settings: &CallSettings) -> Result<MetadataMap, Error> {
 }
 
 /// Appends the default port to an address without one. IPv6 addresses are in brackets.
-fn address(endpoint: &str) -> Result<String, Error> {
+fn address(endpoint: &str, tls_port: u16) -> Result<String, Error> {
     let (host, port) = match endpoint.strip_prefix("https://") {
-        Some(host) => (host, TLS_PORT),
+        Some(host) => (host, tls_port),
         None => (endpoint.strip_prefix("http://").unwrap_or(endpoint), PORT),
     };
     let host = host.trim_end_matches('/');
@@ -436,10 +451,10 @@ mod tests {
             ("https://gate.example", "gate.example:10443"),
             ("https://gate.example:443/", "gate.example:443"),
         ] {
-            assert_eq!(address(given).unwrap(), wanted);
+            assert_eq!(address(given, TLS_PORT).unwrap(), wanted);
         }
-        assert!(address("").is_err());
-        assert!(address("ftp://gate.example").is_err());
+        assert!(address("", TLS_PORT).is_err());
+        assert!(address("ftp://gate.example", TLS_PORT).is_err());
     }
 
     #[test]

@@ -236,16 +236,17 @@ fn o_log_1_tls_cluster_serves_reloads_certificates_and_logs_no_key() {
     let cluster = Cluster::start_in(&folder, &["--tls", "--slots", "8"]);
     let tls = cluster.data().join("tls");
     let ca = tls.join("ca.pem");
-    let call = || {
-        let node = cluster.ready().nodes.last().expect("a node");
+    let node = cluster.ready().nodes.last().expect("a node");
+    let call_at = |endpoint: &str| {
         let mut command = Command::new(binary());
         command
-            .args(["call", "--x", "40", "--endpoint", &node.client])
+            .args(["call", "--x", "40", "--endpoint", endpoint])
             .env("FUNCTION_ID", &cluster.ready().function_id)
             .env("FUNCTION_VERSION_ID", &cluster.ready().function_version_id)
             .env("API_KEY", &cluster.ready().api_key);
-        cli::run(&mut command)
+        command
     };
+    let call = || cli::run(&mut call_at(&node.client));
     call();
     // The client listener uses TLS too, with the same CA.
     if let Some(client) = Client::start() {
@@ -261,6 +262,12 @@ fn o_log_1_tls_cluster_serves_reloads_certificates_and_logs_no_key() {
     let foreign = own.with_file_name("ca").join("ca.pem");
     let refused = cli::fail(69, &mut admin(&cluster, "https", &foreign));
     assert!(refused.contains("not signed by a trusted CA"), "{refused}");
+
+    // Without a CA file, `pontoon call` trusts the system's roots, and only those.
+    let mut secure = call_at(&format!("https://{}", node.client_tls));
+    assert!(cli::run(secure.env("SSL_CERT_FILE", &ca)).contains("sum 40"));
+    let refused = cli::fail(69, secure.env("SSL_CERT_FILE", &foreign));
+    assert!(refused.contains("--ca-file"), "{refused}");
 
     // Install a new certificate and then a broken one while the cluster runs. Earlier log lines belong to the startup.
     let logs = || {
