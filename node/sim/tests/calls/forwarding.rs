@@ -212,3 +212,30 @@ fn k_con_8_idle_links_are_used_replaced_and_closed() {
         await_spares(0).await;
     });
 }
+
+#[test]
+fn c_lsn_5b_only_listed_addresses_report_a_client_and_they_need_no_proxy_header() {
+    run(async |sim| {
+        let balancer = Client::on_machine(&sim, "balancer", "eu");
+        let stranger = Client::on_machine(&sim, "stranger", "eu");
+        let ip = |client: &Client| client.process.machine().ip().to_string();
+        let cluster = Cluster::new(&sim, &ONE_NODE);
+        cluster.set("listen.client_forwarded_from", vec![ip(&balancer)]);
+        cluster.set("clients.forward_client_address", true);
+        let fixture = Fixture::start_configured(cluster).await;
+        let (function, sidecar) = fixture.serve("sums", &SLOTS).await;
+        for header in [
+            ("x-forwarded-for", "192.0.2.7"),
+            ("forwarded", "for=192.0.2.7"),
+        ] {
+            for (client, expected) in [
+                (&balancer, "192.0.2.7".to_owned()),
+                (&stranger, ip(&stranger)),
+            ] {
+                let response = client.sum(&fixture.nodes[0], &function, &[header]).await;
+                assert!(response.is_ok(), "{response:?}");
+                assert_eq!(received(&sidecar.worker, "x-forwarded-for"), [expected]);
+            }
+        }
+    });
+}

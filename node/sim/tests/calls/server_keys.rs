@@ -1,7 +1,7 @@
 //! Tests of `sidecar --server-key-file`, with which a server's own key reaches only that server (C-FWD-14, K-HLT-5).
 
 use crate::calls::support::{Fixture, Llm, ONE_NODE, bearer_only};
-use pontoon_sim::{Function, Sidecar, run, secs};
+use pontoon_sim::{Backup, Function, Sidecar, run, secs};
 
 const AUTO: [&str; 6] = ["--api", "openai", "--models", "auto", "--slots", "1"];
 const CHAT: &str = "/v1/chat/completions";
@@ -114,4 +114,35 @@ fn k_hlt_5_health_and_check_name_the_option_if_the_server_wants_a_key() {
             );
         }
     });
+}
+
+/// Whether a node's files or Raft store contain a text.
+fn is_stored(backup: &Backup, text: &str) -> bool {
+    // A simulated disk prints its values as lists of numbers.
+    let numbers = format!("{:?}", text.as_bytes());
+    format!("{:?} {:?}", backup.files, backup.disk).contains(numbers.trim_matches(['[', ']']))
+}
+
+#[test]
+fn c_fwd_14b_server_key_is_not_written_to_a_nodes_disk() {
+    for (policy, body) in [
+        (&AUTO[..], r#"{"model":"gpu-one"}"#),
+        (&["--slots", "9"][..], ""),
+    ] {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &ONE_NODE).await;
+            let llm = fixture.create("llm", policy).await;
+            let _worker = start(&fixture, &llm, "gpu-one");
+            sim.advance(secs(15)).await;
+            let connection = fixture.http(0).await;
+            let reply = connection.post(CHAT, &llm.headers(&[]), body).await;
+            assert_eq!(reply.status, 200, "{reply:?}");
+            drop(connection);
+            fixture.nodes[0].stop().await;
+
+            let backup = Backup::of(&fixture.nodes[0]);
+            assert!(is_stored(&backup, "gpu-one"), "the worker's name is stored");
+            assert!(!is_stored(&backup, "secret-gpu-one"));
+        });
+    }
 }

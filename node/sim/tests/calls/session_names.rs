@@ -6,6 +6,7 @@ use crate::calls::support::{
 use futures::future::join_all;
 use pontoon_sim::{Cluster, Function, millis, run, secs};
 use std::collections::BTreeSet;
+use tokio::time::timeout;
 
 const ROOMS: [&str; 4] = ["--slots", "32", "--session-key", "query:room"];
 
@@ -553,4 +554,42 @@ fn c_nam_5_path_segment_or_subject_names_the_session() {
         let stolen = [&stolen[..], &[("nvcf-reqid", &*hers.0)]].concat();
         assert_eq!(fixture.get(0, "/", &stolen).await.status, 404);
     });
+}
+
+#[test]
+fn c_nam_3c_preempted_name_waits_until_its_sidecar_confirms_or_its_worker_is_lost() {
+    for (pause, confirms) in [(secs(3), true), (secs(20), false)] {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &ONE_NODE).await;
+            let policy = ["--slots", "1", "--grace", "40s", "--wait", "90s"];
+            let (function, sidecar) = fixture.serve("rooms", &policy).await;
+            let room = function.headers(&[(NAME, "room")]);
+            let old = fixture.post(0, &room).await.id();
+            sim.advance(secs(60)).await;
+
+            sidecar.process.pause();
+            let connection = fixture.http(0).await;
+            let _rival = connection.send("POST", "/", &function.headers(&[ABSORB]));
+            sim.advance(secs(1)).await;
+            let sessions = fixture.sessions().await;
+            assert!(
+                sessions.iter().all(|session| session["request_id"] != *old),
+                "not preempted: {sessions:?}"
+            );
+            // One slot stays free even if the rival moves to another worker.
+            for name in ["second", "third"] {
+                fixture.attach(&function, name).await;
+            }
+
+            let mut next = connection.send("POST", pontoon_sim::SUM, &room);
+            let early = timeout(pause, &mut next).await;
+            assert!(early.is_err(), "{early:?}");
+            if confirms {
+                sidecar.process.resume();
+            }
+            let reply = next.await;
+            assert_ne!(reply.id(), old);
+            assert_eq!(reply.elapsed < secs(20), confirms, "{reply:?}");
+        });
+    }
 }

@@ -338,3 +338,33 @@ fn c_tok_3_c_tok_4_token_ends_with_its_time_its_key_or_the_secret_at_every_node(
         );
     });
 }
+
+#[test]
+fn c_abs_4c_c_abs_4e_keepalive_of_an_ended_session_neither_opens_nor_joins_its_successor() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let backend = backend(&fixture, &[]).await;
+        let token = mint(&fixture, &backend, "ada", json!({"name": "room"})).await;
+        let old = fixture.get(0, "/", &token.headers(&[])).await.id();
+        let keepalive = token.headers(&[("x-pontoon-keepalive", "true"), ("nvcf-reqid", &old)]);
+        assert_eq!(fixture.open(0, &keepalive).await.id(), old);
+        assert_eq!(fixture.get(0, "/", &keepalive).await.id(), old);
+        let assert_not_found = async || {
+            fixture
+                .open(0, &keepalive)
+                .await
+                .assert_error(404, NO_SESSION);
+            fixture
+                .get(0, "/", &keepalive)
+                .await
+                .assert_error(404, NO_SESSION);
+        };
+
+        fixture.end_session(&old).await;
+        assert_not_found().await;
+        assert!(fixture.sessions().await.is_empty());
+
+        assert_ne!(fixture.get(0, "/", &token.headers(&[])).await.id(), old);
+        assert_not_found().await;
+    });
+}

@@ -2,7 +2,8 @@
 //! connection, and its end (C-RID, C-PIN, C-RSM).
 
 use crate::calls::support::{
-    Fixture, NO_SESSION, ONE_NODE, UNKNOWN_ID, any_version, cookie, set_cookies,
+    ABSORB, Fixture, NO_SESSION, ONE_NODE, UNKNOWN_ID, any_version, cookie, set_cookies,
+    with_credential,
 };
 use futures::future::join_all;
 use pontoon_sim::{Cluster, Function, Response, run, secs};
@@ -381,5 +382,49 @@ fn c_rsm_5_c_rsm_7_h_22_sessions_end_with_their_worker_process() {
             2,
             "no resume has reached it"
         );
+    });
+}
+
+#[test]
+fn c_abs_3b_absorbed_calls_with_an_id_are_not_counted() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (function, _sidecar) = fixture.serve("sums", &SLOTS).await;
+        let series = format!(
+            r#"pontoon_function_call_duration_seconds_count{{function="sums",tenant="sums",function_id="{}"}}"#,
+            function.function
+        );
+        let id = fixture.post(0, &function.headers(&[])).await.id();
+        let connection = fixture.http(0).await;
+        let headers = function.headers(&[ABSORB, ("nvcf-reqid", &id)]);
+        for (method, status) in [("POST", 200), ("DELETE", 200), ("POST", 404)] {
+            assert_eq!(connection.send(method, "/", &headers).await.status, status);
+        }
+        sim.advance(secs(1)).await;
+        assert_eq!(fixture.nodes[0].metric(&series).await, 1.0);
+    });
+}
+
+#[test]
+fn c_abs_4b_keepalive_with_a_zero_timeout_only_checks_the_credential_and_function() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (function, sidecar) = fixture.serve("sums", &SLOTS).await;
+        let wrong_key = with_credential(&function, "wrong");
+        let wrong_function = Function {
+            function: UNKNOWN_ID.to_owned(),
+            ..function.clone()
+        };
+        let check = [("x-pontoon-keepalive", "true"), ("grpc-timeout", "0n")];
+        for (caller, status) in [(&function, 200), (&wrong_key, 401), (&wrong_function, 404)] {
+            let reply = fixture.open(0, &any_version(caller, &check)).await;
+            assert_eq!(
+                (reply.status, reply.header("nvcf-reqid")),
+                (status, None),
+                "{reply:?}"
+            );
+        }
+        assert!(fixture.sessions().await.is_empty());
+        assert!(sidecar.worker.received().is_empty());
     });
 }

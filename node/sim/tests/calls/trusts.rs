@@ -5,7 +5,8 @@ use crate::calls::support::{
     Fixture, INVALID_CREDENTIAL, NO_SESSION, ONE_NODE, Provider, trust, with_credential,
 };
 use pontoon_ctl::exit::Code;
-use pontoon_sim::{Function, SUM, run, secs};
+use pontoon_net::clock;
+use pontoon_sim::{ECHO, Function, SUM, run, secs};
 use serde_json::json;
 
 const STATELESS: [&str; 3] = ["--stateless", "--slots", "8"];
@@ -342,5 +343,29 @@ fn c_key_6_c_rsm_9_restrictions_are_enforced_after_import() {
             .post(0, &function.headers(&[("nvcf-reqid", &id)]))
             .await
             .assert_error(404, NO_SESSION);
+    });
+}
+
+#[test]
+fn c_key_3b_stream_continues_after_its_jwt_has_expired() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let provider = Provider::start(&sim);
+        let (function, _sidecar) = fixture.serve("echo", &["--slots", "8"]).await;
+        fixture
+            .admin(&trust("echo", &provider.url, "calls", &[]))
+            .await;
+        let token = provider.token("ada", json!({"exp": clock::unix_seconds() + 10}));
+        let caller = with_credential(&function, &token);
+        let connection = fixture.connect(0).await;
+        let mut stream = connection.start(ECHO, &caller.headers(&[]));
+        assert_eq!(stream.exchange("before").await.as_deref(), Some("before"));
+
+        // This exceeds the leeway of 30 s for clock skew.
+        sim.advance(secs(60)).await;
+        assert_eq!(status(&fixture, &function, &token).await, 401);
+        assert_eq!(stream.exchange("after").await.as_deref(), Some("after"));
+        stream.close();
+        assert!(stream.finish().await.is_ok());
     });
 }

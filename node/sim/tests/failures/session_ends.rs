@@ -161,3 +161,18 @@ fn c_rsm_10_not_found_takes_one_round_trip_to_a_reachable_sidecar() {
         assert_at_most(scene.assert_not_found(&scene.id).await, millis(50));
     });
 }
+
+#[test]
+fn c_rsm_8b_delete_ends_no_session_without_a_quorum() {
+    run(async |sim| {
+        let scene = Scene::start(&sim).await;
+        for node in scene.setup.cluster.nodes() {
+            if node.name != scene.leader.name {
+                node.kill();
+            }
+        }
+        assert_eq!(scene.delete().await, 503);
+        let ended = scene.setup.sidecar.worker.ended();
+        assert!(ended.iter().all(|(id, _)| *id != scene.id), "{ended:?}");
+    });
+}

@@ -245,4 +245,33 @@ mod tests {
             assert_eq!(headers[LOCATION], expected.unwrap_or(sent), "{sent}");
         }
     }
+
+    #[test]
+    fn c_fwd_9b_forwarding_headers_change_only_with_the_origin() {
+        let names = ["x-forwarded-proto", "x-forwarded-host", "forwarded"];
+        let public = [
+            "https",
+            "app.example",
+            "for=192.0.2.7;proto=https;host=\"app.example\"",
+        ];
+        let local = [
+            "http",
+            "localhost:8000",
+            "for=192.0.2.7;proto=http;host=\"localhost:8000\"",
+        ];
+        for (origin, expected) in [
+            ("https://app.example", local),
+            ("https://other.example", public),
+        ] {
+            let mut request = Request::get("http://app.example/").header(ORIGIN, origin);
+            for (name, value) in names.into_iter().zip(public) {
+                request = request.header(name, value);
+            }
+            let mut request = request.body(()).unwrap();
+            host("app.example", true).rewrite_request(&mut request);
+            for (name, value) in names.into_iter().zip(expected) {
+                assert_eq!(request.headers()[name], value, "{origin}");
+            }
+        }
+    }
 }
