@@ -157,3 +157,46 @@ pub(crate) fn origins(headers: &mut HeaderMap, from: &str, to: &str) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn c_loc_3b_session_selectors_are_removed_from_headers_cookies_and_subprotocols() {
+        for name in [
+            FUNCTION_ID,
+            VERSION_ID,
+            REQUEST_ID,
+            SESSION_NAME,
+            WINDOW,
+            ABSORB,
+        ] {
+            let sent = http::Request::get("/")
+                .header(name, "1")
+                .header("cookie", "a=1; nvcf-request-id=1; b=2")
+                .header("sec-websocket-protocol", format!("{name}.1, chat"));
+            let mut parts = sent.body(()).unwrap().into_parts().0;
+            assert_eq!(request(&mut parts), Some(Kind::Call));
+            assert!(!parts.headers.contains_key(name), "{name}");
+            assert_eq!(parts.headers["cookie"], "a=1; b=2");
+            assert_eq!(parts.headers["sec-websocket-protocol"], "chat");
+        }
+    }
+
+    #[test]
+    fn c_loc_1e_only_the_exact_origin_is_translated() {
+        for name in ["origin", "referer", "location"] {
+            for (sent, expected) in [
+                ("http://localhost:1", "https://node.test"),
+                ("http://localhost:1/a?b", "https://node.test/a?b"),
+                ("http://localhost:10/", "http://localhost:10/"),
+            ] {
+                let mut headers = HeaderMap::new();
+                headers.insert(name, HeaderValue::from_static(sent));
+                origins(&mut headers, "http://localhost:1", "https://node.test");
+                assert_eq!(headers[name], expected, "{name}");
+            }
+        }
+    }
+}

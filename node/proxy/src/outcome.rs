@@ -210,4 +210,53 @@ mod tests {
             );
         }
     }
+
+    fn is_worker_failure(end: &End, facts: Facts) -> bool {
+        matches!(
+            Outcome::of_attempt(end, facts),
+            Outcome::WorkerError(Some(_))
+        )
+    }
+
+    #[test]
+    fn c_eje_1b_only_the_listed_results_count_against_a_worker() {
+        let statuses = (200..600_u16).filter(|status| {
+            let end = End::Whole(StatusCode::from_u16(*status).unwrap());
+            is_worker_failure(&end, Facts::default())
+        });
+        assert_eq!(Vec::from_iter(statuses), [429, 500, 502, 503, 504]);
+        let codes = (0..=16_u8).filter(|code| {
+            let facts = Facts {
+                grpc_status: Some(*code),
+                ..Facts::default()
+            };
+            is_worker_failure(&End::Whole(StatusCode::OK), facts)
+        });
+        assert_eq!(Vec::from_iter(codes), [2, 8, 13, 14, 15]);
+        for (end, has_stalled, expected) in [
+            (End::WorkerReset(Reason::INTERNAL_ERROR), false, true),
+            (End::Failed { again: false }, false, true),
+            (End::Broken, false, true),
+            (End::Cancelled, true, true),
+            (End::Cancelled, false, false),
+        ] {
+            let facts = Facts {
+                has_stalled,
+                ..Facts::default()
+            };
+            assert_eq!(is_worker_failure(&end, facts), expected, "{end:?}");
+        }
+    }
+
+    #[test]
+    fn c_eje_1d_unauthorized_is_a_failure_only_without_the_clients_own_key() {
+        let end = End::Whole(StatusCode::UNAUTHORIZED);
+        for is_keyless_run in [false, true] {
+            let facts = Facts {
+                is_keyless_run,
+                ..Facts::default()
+            };
+            assert_eq!(is_worker_failure(&end, facts), is_keyless_run);
+        }
+    }
 }

@@ -282,3 +282,23 @@ fn c_sch_1_queued_open_uses_a_worker_that_has_failed_only_at_another_node() {
         assert!(reply.status == 200 && reply.elapsed < secs(2), "{reply:?}");
     });
 }
+
+#[test]
+fn c_eje_1f_one_session_whose_calls_all_fail_ejects_nothing() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (function, broken) = fixture.serve("broken", &["--slots", "4"]).await;
+        broken.worker.set_condition(Condition::Failing);
+        let connection = fixture.connect(0).await;
+        let headers = function.headers(&[]);
+        let id = connection.sum(&headers, 1).await.session();
+        // A function's only worker is never ejected for failures.
+        fixture.attach(&function, "good").await;
+        for _ in 0..10 {
+            let response = connection.sum(&headers, 1).await;
+            assert!(!response.is_ok(), "{response:?}");
+            assert_eq!(response.session(), id);
+        }
+        assert_eq!(state(&fixture, &broken).await, ["ready", ""]);
+    });
+}

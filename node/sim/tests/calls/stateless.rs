@@ -1,6 +1,7 @@
 //! Tests of stateless versions (C-ANY): each call takes a free slot of any worker, or waits for one. Also covers affinity
 //! headers, aborted calls, and workers that are killed or stopped.
 
+use crate::calls::session_tokens::mint;
 use crate::calls::support::{ABSORB, Fixture, HOLD, ONE_NODE, Reply, any_version, text};
 use bytes::Bytes;
 use futures::future::{join, join_all};
@@ -357,5 +358,21 @@ fn c_any_1_aborted_call_exceeds_the_slots_only_until_the_worker_reads_its_reset(
         assert!(worker.peak() <= 3, "{}", worker.peak());
         assert_eq!((worker.in_flight(), worker.received().len()), (2, 4));
         drop(calls);
+    });
+}
+
+#[test]
+fn c_any_12b_token_may_not_choose_a_worker_although_its_key_may() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (function, _sidecar) = fixture.serve("work", &["--stateless"]).await;
+        let key = fixture.with_key(&function, &["--may-mint"]).await;
+        let token = mint(&fixture, &key, "ada", serde_json::json!({})).await;
+        assert_eq!(fixture.post(0, &token.headers(&[])).await.status, 200);
+        let chosen = [("x-pontoon-worker", "work")];
+        for (caller, status) in [(&key, 200), (&token, 403)] {
+            let reply = fixture.post(0, &caller.headers(&chosen)).await;
+            assert_eq!(reply.status, status, "{reply:?}");
+        }
     });
 }
