@@ -122,3 +122,56 @@ fn c_obj_1_workers_with_shared_storage_all_serve_follow_ups() {
         assert_eq!(apps.each_ref().map(|app| app.held(RESPONSES)), [1, 1]);
     });
 }
+
+#[test]
+fn c_obj_1c_only_functions_that_the_key_may_call_are_asked() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let first = fixture.create("first", &OPENAI).await;
+        let second = fixture.create_sibling(&first, "second", &OPENAI).await;
+        let third = fixture.create_sibling(&first, "third", &OPENAI).await;
+        let workers = [
+            Llm::attach(&fixture, &first, "a", &[]).await,
+            Llm::attach(&fixture, &second, "b", &[]).await,
+            Llm::attach(&fixture, &third, "c", &[]).await,
+        ];
+        let limited = fixture
+            .with_key(&first, &["--function", "first", "--function", "second"])
+            .await;
+        let connection = fixture.http(0).await;
+        let created = connection.post(RESPONSES, &third.headers(&[]), "{}").await;
+        let path = format!("{RESPONSES}/{}", text(&created.json()["id"]));
+
+        let denied = fixture.get(0, &path, &bearer_only(&limited)).await;
+        assert_eq!(denied.status, 400, "{denied:?}");
+        assert_eq!(workers.each_ref().map(|one| one.lookups().len()), [1, 1, 0]);
+        let found = fixture.get(0, &path, &bearer_only(&first)).await;
+        assert_eq!(found.json()["worker"], "c");
+    });
+}
+
+#[test]
+fn c_obj_2b_unclaimed_object_goes_to_the_only_unresponsive_worker() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let llm = fixture.create("llm", &OPENAI).await;
+        let fast = App::attach(&fixture, &llm, "fast").await;
+        let slow = App::attach(&fixture, &llm, "slow").await;
+        fast.release();
+        sim.advance(secs(1)).await;
+        let connection = fixture.http(0).await;
+        // A lookup has the call's headers, so `fast` responds with 404 and `slow` holds it.
+        let headers = llm.headers(&[HOLD, ("x-status", "404")]);
+        let body = r#"{"previous_response_id":"resp_1"}"#;
+        // Each worker has one slot, so two calls without an id would reach both.
+        let calls = [(); 2].map(|()| connection.post(RESPONSES, &headers, body));
+        sim.advance(secs(4)).await;
+        assert_eq!([fast.held(RESPONSES), slow.held(RESPONSES)], [0, 0]);
+        sim.advance(secs(3)).await;
+        slow.release();
+        for call in calls {
+            let reply = call.await;
+            assert!(reply.body.contains(r#""worker":"slow""#), "{reply:?}");
+        }
+    });
+}

@@ -268,3 +268,75 @@ fn o_use_2_absorbed_calls_and_those_that_an_operator_ends_are_no_failures() {
         assert_eq!((&row["calls"], &row["failures"]), (&json!(1), &json!(0)));
     });
 }
+
+#[test]
+fn o_use_2f_duration_of_a_session_omits_quiet_time_only_before_a_restart() {
+    for (restarts, min) in [(false, secs(159)), (true, secs(50))] {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &ONE_NODE).await;
+            let (function, _sidecar) = fixture.serve("app", &["--window=5m"]).await;
+            let began = sim.elapsed();
+            let id = fixture.open(0, &function.headers(&[])).await.id();
+            sim.advance(secs(100)).await;
+            if restarts {
+                fixture.nodes[0].stop().await;
+                fixture.cluster.start_all().await;
+            }
+            sim.advance(secs(60)).await;
+            fixture.end_session(&id).await;
+            sim.advance(secs(2)).await;
+
+            let log = fixture.nodes[0].log();
+            let field = log
+                .lines()
+                .filter(|line| line.contains("a session has ended") && line.contains(&id))
+                .flat_map(str::split_whitespace)
+                .find_map(|field| field.strip_prefix("lasted_ms="));
+            let lasted = millis(field.expect("a log line").parse().expect("a number"));
+            assert!(
+                min <= lasted && lasted <= sim.elapsed() - began,
+                "{lasted:?}"
+            );
+        });
+    }
+}
+
+#[test]
+fn o_use_2g_unlisted_model_counts_as_other_and_totals_keep_the_functions_names() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let llm = fixture
+            .create("llm", &["--api", "openai", "--models", "auto"])
+            .await;
+        fixture
+            .admin(&["function", "alias", "llm", "org/model"])
+            .await;
+        let _listing = Llm::attach(&fixture, &llm, "listing", &["small"]).await;
+        let _plain = Llm::attach(&fixture, &llm, "plain", &[]).await;
+        sim.advance(secs(15)).await;
+        let connection = fixture.http(0).await;
+        for (model, output) in [("small", 1), ("unlisted", 2), ("llm", 4), ("org/model", 8)] {
+            let reports = json!({"prompt_tokens": 1, "completion_tokens": output});
+            let body = json!({"model": model, "reports": reports}).to_string();
+            let reply = connection
+                .post("/v1/chat/completions", &bearer_only(&llm), body)
+                .await;
+            assert_eq!(reply.status, 200, "{reply:?}");
+        }
+        sim.advance(secs(1)).await;
+
+        let usage = fixture.admin(&["usage", "--by", "model"]).await;
+        let rows = usage["rows"].as_array().expect("rows").iter();
+        let totals = rows.map(|row| (text(&row["model"]), row["output_tokens"].clone()));
+        assert_eq!(
+            Value::Object(totals.collect()),
+            json!({"small": 1, "other": 2, "llm": 4, "org/model": 8})
+        );
+        let labels = format!(
+            r#"function="llm",tenant="llm",function_id="{}",model="other""#,
+            llm.function
+        );
+        let series = format!("pontoon_model_output_tokens_total{{{labels}}}");
+        assert_eq!(fixture.nodes[0].metric(&series).await, 14.0);
+    });
+}

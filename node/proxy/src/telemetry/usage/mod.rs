@@ -221,4 +221,24 @@ mod tests {
                 .exists()
         );
     }
+
+    #[test]
+    fn o_use_2d_users_beyond_3000_rows_are_saved_as_other() {
+        let directory = tempfile::tempdir().unwrap();
+        let day = 20_000;
+        let call = Totals {
+            calls: 1,
+            ..Totals::default()
+        };
+        for users in [0..2_500, 2_500..5_000] {
+            let mut table = Table::new(DAY_ROWS_MAX);
+            for user in users {
+                table.add(&Group::default(), &format!("user-{user}"), &call);
+            }
+            merge(directory.path(), day, &table).unwrap();
+        }
+        let rows = load(&file_of(directory.path(), day)).unwrap();
+        let other = rows.iter().find(|row| row.subject == "(other)").unwrap();
+        assert_eq!((rows.len(), other.calls), (3_001, 2_000));
+    }
 }
