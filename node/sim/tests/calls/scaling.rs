@@ -63,6 +63,24 @@ fn sorted(counts: impl Iterator<Item = usize>) -> Vec<usize> {
 const KEPT: [&str; 6] = ["--window", "5m", "--protect", "5m", "--wait", "1s"];
 
 #[test]
+fn k_slot_1_worker_has_the_smaller_of_its_versions_and_its_sidecars_slots() {
+    for (of_version, of_sidecar) in [("2", "4"), ("4", "2")] {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &ONE_NODE).await;
+            let function = fixture
+                .create("llm", &[&["--slots", of_version], &KEPT[..]].concat())
+                .await;
+            let flags = ["--slots", of_sidecar];
+            let sidecar = Sidecar::attach(&fixture.cluster, &function, "llm", "eu", &flags).await;
+            assert_eq!(sidecar.listed().await.expect("a worker")["slots"], 2);
+
+            open_sessions(&fixture, &function, 2).await;
+            assert_eq!(fixture.post(0, &function.headers(&[])).await.status, 504);
+        });
+    }
+}
+
+#[test]
 fn k_slot_2_changed_slots_reach_an_attached_worker_and_end_no_session() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &Cluster::THREE_REGIONS).await;

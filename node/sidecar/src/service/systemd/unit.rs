@@ -127,4 +127,27 @@ mod tests {
         assert!(text.lines().any(|line| line == expected), "{text}");
         assert_eq!(arguments(&text), Some(kept));
     }
+
+    #[test]
+    fn k_ops_4b_unit_refers_to_the_environment_file_and_omits_its_values() {
+        let arguments = Vec::from(["--worker", "a:1", "--", "serve"].map(str::to_owned));
+        let user = User {
+            name: "ada".to_owned(),
+            uid: 1,
+            gid: 1,
+            home: None,
+        };
+        let plan = Plan {
+            options: parse(&arguments).unwrap(),
+            arguments,
+            variables: [("HF_TOKEN".to_owned(), "hf_secret".to_owned())].into(),
+            directory: "/".into(),
+        };
+        let unit = text(&Service::named("s".to_owned()), &user, &[], &plan);
+        assert_eq!(
+            value(&unit, "EnvironmentFile").as_deref(),
+            Some("/usr/local/lib/s/environment")
+        );
+        assert!(!unit.contains("hf_secret"), "{unit}");
+    }
 }
