@@ -1,10 +1,15 @@
-//! Pins the key exchange group and the number of ClientHellos, which an update of rustls could change unnoticed.
+//! Pins the key exchange group and the number of ClientHellos, which an update of rustls could change unnoticed. Also tests
+//! which certificate the client port presents.
 
+use pontoon_net::clock;
 use pontoon_net::socket::{self, TcpStream};
 use pontoon_net::tls::accept::{ClientAuth, Port};
 use pontoon_net::tls::dial::Trust;
 use pontoon_net::tls::frontend::{FrontendFiles, FrontendTls};
-use pontoon_testing::Ca;
+use pontoon_net::tls::make::Validity;
+use pontoon_net::tls::node_name;
+use pontoon_net::tls::public::{ByHost, Certified};
+use pontoon_testing::{CLUSTER, Ca};
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::crypto::aws_lc_rs::kx_group::{SECP256R1, SECP384R1, X25519, X25519MLKEM768};
 use rustls::crypto::{CryptoProvider, SupportedKxGroup};
@@ -48,12 +53,7 @@ fn client_port(ca: &Ca) -> FrontendTls {
     FrontendTls::open(files).expect("valid files")
 }
 
-/// Connects with a client that supports these groups, and sends a key for the first.
-async fn connect(
-    ca: &Ca,
-    groups: &[&'static dyn SupportedKxGroup],
-    socket: TcpStream,
-) -> Handshake {
+fn connector(ca: &Ca, groups: &[&'static dyn SupportedKxGroup]) -> TlsConnector {
     let provider = CryptoProvider {
         kx_groups: groups.to_vec(),
         ..default_provider()
@@ -66,8 +66,17 @@ async fn connect(
         .expect("usable groups")
         .with_root_certificates(roots)
         .with_no_client_auth();
+    TlsConnector::from(Arc::new(config))
+}
+
+/// Connects with a client that supports these groups, and sends a key for the first.
+async fn connect(
+    ca: &Ca,
+    groups: &[&'static dyn SupportedKxGroup],
+    socket: TcpStream,
+) -> Handshake {
     let name = ServerName::try_from("127.0.0.1").expect("an address");
-    let stream = TlsConnector::from(Arc::new(config)).connect(name, socket);
+    let stream = connector(ca, groups).connect(name, socket);
     handshake(stream.await.expect("a handshake").get_ref().1)
 }
 
@@ -130,4 +139,47 @@ async fn c_lsn_1_our_own_clients_get_the_hybrid_group_with_one_hello() {
         handshake_of(&ca, async |socket| node.connect(socket, None).await).await,
     ];
     assert_eq!(seen, [(NamedGroup::X25519MLKEM768, 1); 5]);
+}
+
+/// The certificate that the client port presents for a host.
+async fn presented(ca: &Ca, port: &FrontendTls, host: &str) -> CertificateDer<'static> {
+    let name = ServerName::try_from(host.to_owned()).expect("a DNS name");
+    let (client, server) = connection().await;
+    let dial = connector(ca, &[X25519]).connect(name, client);
+    let (stream, _open) = tokio::join!(dial, port.accept(server, &[], true));
+    let stream = stream.expect("a handshake");
+    let chain = stream.get_ref().1.peer_certificates().expect("a chain");
+    chain[0].clone()
+}
+
+#[tokio::test]
+async fn o_acm_5_configured_certificate_replaces_a_public_one_only_for_its_own_names() {
+    let ca = Ca::new();
+    let port = client_port(&ca);
+    let now = clock::unix_seconds();
+    let valid = now + 3_600;
+    let expired = now - 1;
+    // The configured certificate has only the name of n1.
+    for (node, expires, prefers_configured, is_replaced) in [
+        ("n1", valid, false, false),
+        ("n1", expired, false, true),
+        ("n1", valid, true, true),
+        ("n2", expired, false, false),
+        ("n2", valid, true, false),
+    ] {
+        let host = node_name(node, CLUSTER);
+        let pair = ca.issue(node, Validity::of_days(now, 1));
+        let (public, _) = Certified::parse(&pair.cert, &pair.key).unwrap();
+        port.set_public(ByHost {
+            served: [(host.clone(), (public.clone(), expires))].into(),
+            prefers_configured,
+            ..ByHost::default()
+        });
+        let leaf = presented(&ca, &port, &host).await;
+        assert_eq!(
+            leaf != *public.leaf(),
+            is_replaced,
+            "{node} until {expires}, prefers_configured: {prefers_configured}"
+        );
+    }
 }

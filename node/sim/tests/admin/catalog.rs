@@ -269,3 +269,28 @@ fn byte_order_mark_in_token_file_is_ignored() {
             .expect("a list");
     });
 }
+
+#[test]
+fn o_adm_1b_last_admin_key_is_revoked_only_with_force_or_the_bootstrap_token() {
+    run(async |sim| {
+        let (_, node) = single_node(&sim).await;
+        let (secret, last) = create_key(&node, &["admin"]).await;
+        let (_, spare) = create_key(&node, &["admin"]).await;
+        node.command_as(&secret, &["key", "revoke", &spare])
+            .await
+            .expect("another key is left");
+        let rejected = node.command_as(&secret, &["key", "revoke", &last]).await;
+        assert_contains(
+            &rejected.expect_err("a rejection").text,
+            &["last admin key", "--force"],
+        );
+        node.command_as(&secret, &["key", "revoke", &last, "--force"])
+            .await
+            .expect("success");
+        assert!(node.command_as(&secret, &["key", "list"]).await.is_err());
+
+        let (secret, only) = create_key(&node, &["admin"]).await;
+        node.admin(&["key", "revoke", &only]).await;
+        assert!(node.command_as(&secret, &["key", "list"]).await.is_err());
+    });
+}

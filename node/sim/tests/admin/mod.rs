@@ -1,12 +1,13 @@
 //! Admin commands, cluster membership, and the ops and client listeners, on simulated time.
 //!
 //! * Membership: [`bootstrap`], [`admission`], [`data_directory`], [`membership`], [`join_token`].
-//! * The catalog: [`catalog`], [`settings`], [`limits`], [`backup`].
+//! * The catalog: [`catalog`], [`settings`], [`limits`], [`backup`], [`acme`].
 //! * Observability: [`lists`], [`health`], [`explain`], [`console`], [`metrics`], [`webhook`].
 //! * Listeners: [`listener`], [`sidecar_errors`].
 //!
 //! `node/tests/operations` has the tests that need real processes, TLS or third-party programs.
 
+mod acme;
 mod addresses;
 mod admission;
 mod backup;
