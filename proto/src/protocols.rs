@@ -149,6 +149,7 @@ mod tests {
         assert_eq!(Protocols::read(&map).forwarded(false), "a.b, c");
     }
 
+    /// Proves C-WSP-2b.
     #[test]
     fn c_wsp_2_response_selects_an_offered_item_or_nothing() {
         for (list, by_worker, selected) in [

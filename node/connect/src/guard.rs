@@ -167,6 +167,7 @@ impl Guard {
 mod tests {
     use super::*;
 
+    /// Proves C-LOC-3c, C-LOC-3d and C-LOC-3e.
     #[test]
     fn c_loc_3_only_local_programs_and_the_own_pages_pass() {
         let guard = Guard {
@@ -243,6 +244,7 @@ mod tests {
         }
     }
 
+    /// Proves C-LOC-3f.
     #[test]
     fn c_loc_3_navigation_from_another_site_gets_only_an_escaped_link() {
         use futures::FutureExt as _;

@@ -31,6 +31,7 @@ async fn serve_dns(socket: UdpSocket, address: watch::Receiver<Ipv4Addr>) {
     }
 }
 
+/// Proves O-LIV-2b.
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 async fn o_liv_2_failed_dial_or_handshake_finds_a_moved_server_before_the_ttl_ends() {

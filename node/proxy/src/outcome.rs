@@ -194,6 +194,7 @@ impl fmt::Display for CallFailure {
 mod tests {
     use super::*;
 
+    /// Proves C-EJE-1g.
     #[test]
     fn c_eje_1_missing_method_is_an_error_of_the_client() {
         for (status, grpc_status) in [

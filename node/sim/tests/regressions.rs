@@ -314,6 +314,7 @@ impl Remote {
     }
 }
 
+/// Proves C-RSM-6d and K-SLOT-1b.
 #[test]
 fn h_36_resumed_call_finishes_alone_when_its_slot_is_reassigned() {
     run(async |sim| {

@@ -176,6 +176,7 @@ mod tests {
         );
     }
 
+    /// Proves O-ACM-3b.
     #[tokio::test]
     async fn o_acm_3_busy_ca_is_asked_again_unless_it_names_a_late_time() {
         let listener = pontoon_net::socket::listen("test", "127.0.0.1:0")

@@ -296,6 +296,7 @@ mod tests {
         assert!(instant_acme::Key::from_pkcs8_der(account.private_key().clone_key()).is_ok());
     }
 
+    /// Proves O-ACM-1c.
     #[test]
     fn o_acm_1_a_renewal_keeps_the_key_type_unless_one_is_configured() {
         for (configured, current, expected) in [

@@ -122,6 +122,7 @@ mod tests {
         facts.is_due(Some(host), &Renewing::default())
     }
 
+    /// Proves O-ACM-3d.
     #[test]
     fn o_acm_3_failing_host_is_validated_at_most_five_times_per_hour() {
         let mut host = Host::default();
@@ -138,6 +139,7 @@ mod tests {
         assert!(orders.windows(2).all(|two| two[1] - two[0] <= 6 * HOUR));
     }
 
+    /// Proves O-ACM-3d.
     #[test]
     fn o_acm_3_restarts_and_requests_skip_the_backoff_within_the_cas_limits() {
         for every in [7, 100, 1_000, 5_000] {
@@ -216,6 +218,7 @@ mod tests {
         }
     }
 
+    /// Proves O-ACM-3c.
     #[test]
     fn o_acm_3_new_function_hosts_and_all_orders_are_limited() {
         let function = Host {

@@ -144,6 +144,7 @@ mod tests {
     use super::*;
     use pontoon_proto::id::FunctionId;
 
+    /// Proves O-ACM-5b.
     #[test]
     fn o_acm_5_record_is_dropped_only_once_it_is_unwanted_and_over() {
         let wanted = ["gw.test", "*.apps.test"].map(str::to_owned);

@@ -87,6 +87,7 @@ mod tests {
     use pontoon_ctl::findings::{ClusterView, Headline};
     use pontoon_proto::admin as pb;
 
+    /// Proves O-STA-1c and O-WRN-1b.
     #[test]
     fn o_sta_1_first_matching_situation_gives_the_row_and_the_verdict() {
         // Ready workers, waiting calls, failed calls, all calls, and further facts.

@@ -81,6 +81,7 @@ fn connection_limit(node: &str) -> Warning {
 mod tests {
     use super::*;
 
+    /// Proves O-WRN-3c.
     #[test]
     fn o_wrn_1_space_is_low_if_both_its_share_and_its_size_are() {
         for (free, size, is_low) in [

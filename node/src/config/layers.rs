@@ -337,6 +337,7 @@ mod tests {
     const FILE: &str = "name = \"a\"\nregion = \"r\"\ndata_dir = \"/d\"\n[cluster]\nname = \"c\"\n\
                         join_token_file = \"/t\"\nmembers = []\n";
 
+    /// Proves O-CFG-1.
     #[test]
     fn flags_win_over_the_environment_and_that_over_the_file() {
         let environment = [

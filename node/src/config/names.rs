@@ -165,6 +165,7 @@ mod tests {
         cluster_host(&toml::from_str(&file).unwrap()).unwrap()
     }
 
+    /// Proves O-TLS-2b.
     #[test]
     fn o_tls_2_certificate_has_the_name_of_the_region_in_the_served_zone() {
         let file = "name = 'a'\nregion = 'EU'\ndata_dir = '/d'\ndns_service.zone = 'gw.test.'\n\

@@ -680,6 +680,7 @@ proptest! {
     }
 }
 
+/// Proves O-DNS-1c.
 #[test]
 fn o_dns_1_isolated_node_withdraws_or_prefers_the_regions_that_respond() {
     let mut view = view();

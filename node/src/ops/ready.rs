@@ -233,6 +233,7 @@ mod tests {
         }
     }
 
+    /// Proves O-TLS-1b.
     #[test]
     fn o_liv_1_ready_once_listening_and_connected_to_every_group() {
         let readiness = Readiness::default();

@@ -55,6 +55,7 @@ fn listening(target: &Target, process: Process) -> (Process, Target) {
     (process, target.at(&address))
 }
 
+/// Proves C-LOC-1h.
 #[test]
 fn c_loc_1_grpc_calls_and_websockets_conform_through_connect() {
     let (_process, local) = in_front(&Target::shared(HttpVersion::H2));
@@ -80,6 +81,7 @@ fn c_loc_1_grpc_calls_and_websockets_conform_through_connect() {
     assert_eq!(Vec::from_iter(wrong), [""; 0]);
 }
 
+/// Proves C-LOC-3b, C-LOC-3d and C-LOC-3g.
 #[test]
 fn c_loc_1_c_loc_3_client_cannot_choose_or_end_the_session_which_ends_at_the_exit() {
     let target = Target::shared(HttpVersion::H1);
@@ -130,6 +132,7 @@ fn c_loc_1_c_loc_3_client_cannot_choose_or_end_the_session_which_ends_at_the_exi
     );
 }
 
+/// Proves C-LOC-1b.
 #[test]
 fn c_loc_1_start_fails_with_the_fix_and_without_the_credential() {
     let target = Target::shared(HttpVersion::H2);
@@ -164,6 +167,7 @@ fn c_loc_1_start_fails_with_the_fix_and_without_the_credential() {
     }
 }
 
+/// Proves C-LOC-1f.
 #[test]
 fn c_loc_1_sighup_is_an_exit_unless_it_was_ignored_at_the_start() {
     let target = Target::shared(HttpVersion::H1);

@@ -193,6 +193,7 @@ fn c_cor_1_node_responds_to_preflights() {
     prove("C-COR-1");
 }
 
+/// Proves C-COR-2b.
 #[test]
 fn c_cor_2_errors_allow_the_origin_and_worker_responses_keep_their_own_policy() {
     prove("C-COR-2");

@@ -60,6 +60,7 @@ async fn health(target: Target) -> CheckResult {
     Ok(())
 }
 
+/// Proves C-HLTb.
 #[test]
 fn c_hlt_info_and_health_are_forwarded_only_with_a_function_id() {
     prove("C-HLT");

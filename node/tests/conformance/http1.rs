@@ -352,6 +352,7 @@ fn c_lsn_3_oversized_slow_and_ambiguous_http_1_1_headers_are_rejected() {
     prove("C-LSN-3/h1");
 }
 
+/// Proves C-FWD-4b.
 #[test]
 fn c_fwd_5_bodies_and_trailers_are_forwarded_over_http_1_1() {
     prove("C-FWD-5/h1");

@@ -193,6 +193,7 @@ fn child_of(sidecar: &Process) -> u32 {
     children[1].pid
 }
 
+/// Proves K-END-1c.
 #[test]
 fn k_end_1_a_recycled_worker_has_a_new_process_for_each_session() {
     let cluster = Cluster::shared();
@@ -240,6 +241,7 @@ fn ready_after(cluster: &Cluster, session: &str, worker: &str) -> String {
     ready(cluster, "fresh", Some(worker))
 }
 
+/// Proves K-HLT-1e.
 #[test]
 fn c_rsm_5_child_worker_is_restarted_and_dies_with_its_sidecar() {
     let cluster = Cluster::shared();

@@ -80,6 +80,7 @@ fn resolving(settings: Settings, dns: &Dns) -> Settings {
         .with("dns", toml::Table::from_iter([servers]))
 }
 
+/// Proves O-LIV-2b.
 #[test]
 fn o_liv_2_peers_find_a_moved_node_before_the_ttl_ends() {
     let _turn = turn();

@@ -35,6 +35,7 @@ fn signalled(
     parent.wait(WITHIN).code()
 }
 
+/// Proves O-DRN-1g.
 #[test]
 fn o_drn_1_commands_end_on_signals_as_process_1() {
     let _turn = turn();

@@ -65,6 +65,7 @@ fn expire(tls: &Path, node: &str) {
     }
 }
 
+/// Proves O-DNS-1b, O-DSK-1b and O-TLS-1b.
 #[test]
 fn health_reports_a_full_disk_and_an_expired_certificate() {
     let _turn = turn();

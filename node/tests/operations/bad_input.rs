@@ -88,6 +88,7 @@ fn data_directory_in_use_is_rejected() {
     assert!(line.contains("nodes/us-east-1"), "{line}");
 }
 
+/// Proves O-CFG-1b.
 #[test]
 fn o_cfg_1_invalid_configuration_exits_with_64_and_names_the_key() {
     let cluster = Cluster::shared();

@@ -216,6 +216,7 @@ fn o_bak_1_server_that_serves_its_own_zone_is_restored() {
     assert!(output.contains("healthy: 1 nodes"), "{output}");
 }
 
+/// Proves K-ATT-2b.
 #[test]
 fn o_bak_1_k_att_2_the_first_server_is_replaced_and_then_restored_from_a_backup() {
     let Some(said) = Machines::run("pontoon/node/tests/machines/replacement") else {

@@ -150,6 +150,7 @@ fn shown(python: &Path, address: SocketAddr, ca: &Path, alpn: &str, version: &st
     cli::run(Command::new(python).args(["-c", &script]))
 }
 
+/// Proves C-LSN-1b.
 #[test]
 fn c_lsn_1_clients_over_tls_keep_their_streams_when_the_certificate_changes() {
     let edge = Edge::shared();

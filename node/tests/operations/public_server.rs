@@ -11,6 +11,7 @@ fn assert_contains_all(output: &str, expected: &[&str]) {
     }
 }
 
+/// Proves O-ACM-1b, O-ACM-1c, O-ADM-1c, O-INS-1b and O-TLS-2b.
 #[test]
 fn o_acm_1_o_acm_2_o_acm_4_o_adm_1_o_ins_1_k_con_12_three_lines_serve_clients_that_trust_only_the_public_ca()
  {
@@ -75,6 +76,7 @@ fn o_acm_1_o_acm_2_o_acm_4_o_adm_1_o_ins_1_k_con_12_three_lines_serve_clients_th
     }
 }
 
+/// Proves K-OPS-3b, K-OPS-3d and K-OPS-3f.
 #[test]
 fn k_ops_3_service_is_checked_installed_upgraded_and_removed() {
     let Some(output) = Machines::run("pontoon/node/tests/machines/sidecar-service") else {
@@ -104,6 +106,7 @@ fn k_ops_3_service_is_checked_installed_upgraded_and_removed() {
     );
 }
 
+/// Proves K-OPS-3d, K-OPS-3e and K-OPS-3g.
 #[test]
 fn k_ops_3_k_end_3_lines_of_the_guide_attach_each_kind_of_machine() {
     let Some(output) = Machines::run("pontoon/node/tests/machines/gpu-machines") else {

@@ -153,6 +153,7 @@ fn o_cfg_1_cert_prints_valid_configuration_and_overwrites_only_with_force() {
     }
 }
 
+/// Proves O-CFG-1b.
 #[test]
 fn o_cfg_1_invalid_certificates_fail_both_startup_and_check() {
     let folder = cluster::folder();

@@ -44,6 +44,7 @@ impl Liveness {
 mod tests {
     use super::*;
 
+    /// Proves C-LOC-2b.
     #[test]
     fn c_loc_2_node_is_lost_sooner_if_another_one_responds() {
         let start = pontoon_net::clock::now();

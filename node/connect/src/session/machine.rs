@@ -295,6 +295,7 @@ mod tests {
         }
     }
 
+    /// Proves C-LOC-1f.
     #[test]
     fn c_loc_1_only_an_own_session_is_ended_at_the_exit_or_without_a_call() {
         for is_shared in [false, true] {
@@ -352,6 +353,7 @@ mod tests {
         ]);
     }
 
+    /// Proves C-LOC-2d.
     #[test]
     fn c_loc_2_deleted_session_is_no_loss_and_is_not_joined_again() {
         let mut machine = Machine::new(Duration::ZERO);

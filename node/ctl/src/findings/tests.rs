@@ -219,6 +219,7 @@ fn old_warning(what: &str) -> pb::Warning {
     }
 }
 
+/// Proves O-WRN-3d.
 #[test]
 fn o_wrn_3_last_intermediate_cannot_be_stopped() {
     let mut seen = members(&["a", "b", "c"]);
@@ -236,6 +237,7 @@ fn o_wrn_3_last_intermediate_cannot_be_stopped() {
     assert_eq!(whats(&seen, Some("c")).len(), 2);
 }
 
+/// Proves O-WRN-3e.
 #[test]
 fn o_wrn_3_full_disk_comes_first_and_its_only_copy_is_kept() {
     let mut seen = members(&["a"]);
@@ -269,6 +271,7 @@ fn o_wrn_3_full_disk_comes_first_and_its_only_copy_is_kept() {
     );
 }
 
+/// Proves O-WRN-3b.
 #[test]
 fn o_wrn_3_headline_is_bad_only_while_calls_fail() {
     type Change = fn(&mut ClusterView);
@@ -377,6 +380,7 @@ fn o_wrn_3_kind_of_a_newer_node_keeps_its_name_and_comes_last() {
     );
 }
 
+/// Proves O-WRN-3h.
 #[test]
 fn o_wrn_3_headline_says_that_calls_are_served_only_without_a_problem() {
     let mut seen = members(&["a", "b", "c"]);

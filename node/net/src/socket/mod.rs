@@ -218,6 +218,7 @@ mod tests {
         );
     }
 
+    /// Proves K-CON-7b.
     #[tokio::test]
     async fn k_con_7_socket_options_reach_the_kernel() {
         let listener = listen("a test", "127.0.0.1:0").await.unwrap();
@@ -258,6 +259,7 @@ mod tests {
         assert_eq!(times, TcpTimeouts::ACCEPTED_KEEPALIVE);
     }
 
+    /// Proves C-LSN-4b.
     #[tokio::test]
     async fn c_lsn_4_keepalive_detects_a_dead_client_within_30_s() {
         let listener = listen("a test", "127.0.0.1:0").await.unwrap();

@@ -58,6 +58,7 @@ mod tests {
         curve(pem.parse_x509().unwrap().public_key())
     }
 
+    /// Proves O-TLS-1c.
     #[test]
     fn o_tls_1_new_keys_are_p384_and_a_renewal_keeps_an_older_key() {
         let validity = Validity::of_days(1_000_000, 1);

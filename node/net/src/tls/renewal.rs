@@ -288,6 +288,7 @@ mod tests {
         assert_eq!(directory.expiry(260), 540);
     }
 
+    /// Proves O-TLS-2b.
     #[test]
     fn o_tls_2_advertised_names_are_added_with_the_key_and_never_dropped() {
         let directory = Directory::new(3_650);

@@ -80,6 +80,7 @@ async fn connect(
     handshake(stream.await.expect("a handshake").get_ref().1)
 }
 
+/// Proves C-LSN-1c.
 #[tokio::test]
 async fn c_lsn_1_every_port_selects_the_strongest_group_of_its_client() {
     let cases: [(&[&'static dyn SupportedKxGroup], Handshake); 5] = [
@@ -124,6 +125,7 @@ async fn handshake_of<T>(ca: &Ca, dial: impl AsyncFnOnce(TcpStream) -> T) -> Han
     handshake(stream.get_ref().1)
 }
 
+/// Proves C-LSN-1c.
 #[tokio::test]
 async fn c_lsn_1_our_own_clients_get_the_hybrid_group_with_one_hello() {
     const ADDRESS: &str = "127.0.0.1:1";

@@ -156,6 +156,7 @@ mod tests {
     use super::super::queue::tests::user;
     use super::*;
 
+    /// Proves C-ANY-9b.
     #[test]
     fn c_any_9_slack_follows_the_size_of_a_later_turn() {
         let of = |owner, turn| Conversation::new(user(1, owner), [7, 8], turn, Prefixes::default());

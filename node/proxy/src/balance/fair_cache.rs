@@ -71,6 +71,7 @@ mod tests {
     use super::super::queue::tests::user;
     use super::*;
 
+    /// Proves C-ANY-9b.
     #[test]
     fn c_any_9_flood_of_one_user_evicts_only_that_users_oldest_entries() {
         let mut all = FairCache::default();

@@ -265,6 +265,7 @@ pub(super) mod tests {
         assert_eq!(pop(&mut queue, |_| true), Some("chat 1"));
     }
 
+    /// Proves C-ANY-6b.
     #[test]
     fn c_any_6_a_full_queue_rejects_the_user_with_the_most_calls() {
         let mut queue = Queue::default();

@@ -231,6 +231,7 @@ mod tests {
         }
     }
 
+    /// Proves C-SCH-2b.
     #[test]
     fn c_sch_2_unused_slots_of_suspects_come_before_any_preemption() {
         let suspect = Suspect {

@@ -140,6 +140,7 @@ mod tests {
         }
     }
 
+    /// Proves C-ANY-8c.
     #[test]
     fn c_any_8_call_that_has_failed_over_is_never_reported_as_not_run() {
         let fault = Fault::NoWorkerInTime;

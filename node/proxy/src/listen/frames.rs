@@ -300,6 +300,7 @@ pub(super) mod tests {
         (77, 0, 0, b"unknown"),
     ];
 
+    /// Proves C-LSN-3b.
     #[test]
     fn c_lsn_3_useless_frames_of_any_kind_are_limited_to_ten_thousand() {
         for one in EVERY_KIND {

@@ -93,6 +93,7 @@ impl Pings {
 mod tests {
     use super::*;
 
+    /// Proves C-LSN-4b.
     #[test]
     fn c_lsn_4_ping_is_missed_after_its_timeout_and_the_time_to_read() {
         let limits = Limits::default();

@@ -106,6 +106,7 @@ mod tests {
         count
     }
 
+    /// Proves C-LSN-3c.
     #[test]
     fn s_9_wasted_calls_are_rate_limited() {
         for each in [2, 10, 80] {
@@ -114,6 +115,7 @@ mod tests {
         }
     }
 
+    /// Proves C-LSN-3c.
     #[test]
     fn s_9_few_or_offset_wasted_calls_are_not_throttled() {
         assert_eq!(in_ten_seconds(1, 0), 1_000);

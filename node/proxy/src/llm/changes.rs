@@ -125,6 +125,7 @@ fn each_field(body: &[u8], read: impl FnMut(&str, &str)) -> bool {
 mod tests {
     use super::*;
 
+    /// Proves C-MOD-9f.
     #[test]
     fn c_mod_9_unload_has_keep_alive_zero_and_nothing_to_run() {
         for (fields, expected) in [

@@ -54,6 +54,7 @@ fn is_id(id: &str) -> bool {
 mod tests {
     use super::*;
 
+    /// Proves C-OBJ-1b.
     #[test]
     fn c_obj_2_an_id_cannot_change_the_path_of_its_lookup() {
         let path = |id| with_id("responses", id);

@@ -262,6 +262,7 @@ mod tests {
         }
     }
 
+    /// Proves C-API-4f.
     #[test]
     fn c_api_4_lists_versions_polls_and_cancels_take_no_slot() {
         for (line, length, expected) in [

@@ -310,6 +310,7 @@ mod tests {
     ];
 
     proptest! {
+        /// Proves O-USE-1b.
         #[test]
         fn o_use_1_counts_do_not_depend_on_their_position_or_on_frames(padding in 0..3 * WINDOW, frame in 1..2 * WINDOW) {
             for (template, expected) in RESPONSES {
@@ -334,6 +335,7 @@ mod tests {
     }
 
     proptest! {
+        /// Proves C-EJE-1d.
         #[test]
         fn c_eje_1_error_counts_unless_output_follows_it(padding in 0..3 * WINDOW, frame in 1..2 * WINDOW) {
             let server = Some(ErrorEvent::OfServer);
@@ -360,6 +362,7 @@ mod tests {
         }
     }
 
+    /// Proves O-USE-1c.
     #[test]
     fn o_use_1_stream_that_is_cut_before_its_final_counts_has_none() {
         let start = "data: {\"type\":\"message_start\",\"usage\":{\"input_tokens\":5,\"output_tokens\":0}}\n\n";

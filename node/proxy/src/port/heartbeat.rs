@@ -93,6 +93,7 @@ mod tests {
         }
     }
 
+    /// Proves K-ATT-7b.
     #[test]
     fn c_rsm_5_timeout_grows_with_the_round_trip_within_the_grace_period() {
         let slow = measured(&[1_100]);

@@ -173,6 +173,7 @@ fn parse(entries: Vec<String>, models: &Models) -> Arc<[Model]> {
 mod tests {
     use super::*;
 
+    /// Proves C-MOD-4b.
     #[test]
     fn c_mod_4_invalid_and_repeated_entries_are_dropped() {
         let long = format!(r#"{{"id":"{}"}}"#, "a".repeat(257));

@@ -444,6 +444,7 @@ mod tests {
         assert_eq!(reasons()[3..], ["session_ended", "broken"]);
     }
 
+    /// Proves K-CLS-1b.
     #[test]
     fn k_cls_1_the_newest_ends_are_remembered_and_the_oldest_forgotten() {
         let history = History::default();
@@ -464,6 +465,7 @@ mod tests {
         assert_eq!((all.len(), all.last()), (OTHERS_MAX, Some(&2)));
     }
 
+    /// Proves O-WHY-1b.
     #[tokio::test(start_paused = true)]
     async fn o_why_1_a_thousand_are_kept_and_more_of_them_for_an_hour() {
         let ring = Ring::new(KEPT_MAX);

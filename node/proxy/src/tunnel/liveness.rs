@@ -82,12 +82,14 @@ mod tests {
         (probed, None)
     }
 
+    /// Proves K-CON-4c.
     #[test]
     fn k_con_4_busy_tunnel_is_probed_after_3_s_and_dead_5_minutes_later() {
         assert_eq!(run(true, false, 600), (vec![3], Some(303)));
         assert_eq!(run(true, true, 10), (vec![3, 7], None));
     }
 
+    /// Proves K-CON-4c.
     #[test]
     fn k_con_4_idle_tunnel_is_probed_after_30_s_and_dead_5_minutes_later() {
         assert_eq!(run(false, false, 600), (vec![30], Some(330)));

@@ -30,6 +30,7 @@ impl FreshStarts {
 mod tests {
     use super::*;
 
+    /// Proves K-ATT-5d.
     #[test]
     fn k_att_5_intervals_double_until_a_worker_id_lasts() {
         let mut starts = FreshStarts::default();

@@ -92,6 +92,7 @@ mod tests {
         assert!(stalls.is_stalled(130 * SECOND));
     }
 
+    /// Proves K-HLT-4b.
     #[test]
     fn k_hlt_4_output_at_any_node_or_an_old_node_keeps_the_worker_alive() {
         let mut stalls = Stalls::default();

@@ -68,6 +68,7 @@ mod tests {
     use super::*;
     use pontoon_proto::id::NodeId;
 
+    /// Proves K-CON-10b.
     #[test]
     fn h_44_an_open_is_never_both_begun_and_cancelled() {
         let [node, other] = [1, 2].map(|node| NodeBoot {

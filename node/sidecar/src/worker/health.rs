@@ -727,6 +727,7 @@ mod tests {
         assert_eq!(health_request("a.B")[..], *b"\0\0\0\0\x05\x0a\x03a.B");
     }
 
+    /// Proves K-HLT-1b.
     #[tokio::test]
     #[cfg_attr(
         any(feature = "portable", not(target_os = "linux")),
@@ -774,6 +775,7 @@ mod tests {
         );
     }
 
+    /// Proves K-HLT-1c.
     #[tokio::test]
     async fn k_hlt_1_unresponsive_worker_is_dead_only_after_the_timeout() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

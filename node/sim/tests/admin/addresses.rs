@@ -3,6 +3,7 @@
 use crate::admin::support::{assert_contains, single_node};
 use pontoon_sim::{Cluster, run, secs};
 
+/// Proves O-TLS-2c.
 #[test]
 fn o_tls_2_worker_line_names_its_region_if_there_are_several() {
     run(async |sim| {
@@ -22,6 +23,7 @@ fn o_tls_2_worker_line_names_its_region_if_there_are_several() {
     });
 }
 
+/// Proves O-TLS-2d.
 #[test]
 fn o_tls_2_health_warns_if_only_some_nodes_advertise_the_name_of_the_cluster() {
     run(async |sim| {

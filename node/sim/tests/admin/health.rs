@@ -29,6 +29,7 @@ fn o_liv_1_running_nodes_are_live_and_ready() {
     });
 }
 
+/// Proves O-WRN-1b.
 #[test]
 fn o_wrn_1_health_names_a_function_while_its_calls_wait_or_fail() {
     run(async |sim| {

@@ -118,6 +118,7 @@ async fn accepts_http2(client: &Client, node: &Node, prefix: &[u8]) -> bool {
         .is_some_and(|frame| frame.kind == SETTINGS)
 }
 
+/// Proves C-LSN-3b.
 #[test]
 fn c_lsn_3_flood_closes_only_its_own_connection() {
     run(async |sim| {

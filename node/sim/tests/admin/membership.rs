@@ -221,6 +221,7 @@ fn h_24_number_of_a_removed_region_is_not_reused() {
     });
 }
 
+/// Proves O-REG-1b.
 #[test]
 fn o_reg_1_removal_of_a_region_names_what_depends_on_it() {
     run(async |sim| {

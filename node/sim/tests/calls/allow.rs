@@ -11,6 +11,7 @@ async fn mint(fixture: &Fixture, minter: &Function) -> Function {
     with_credential(minter, &text(&reply.await.json()["token"]))
 }
 
+/// Proves C-KEY-8b and C-KEY-8d.
 #[test]
 fn c_key_8_rules_limit_a_key_and_its_tokens_on_a_cached_connection() {
     run(async |sim| {

@@ -50,6 +50,7 @@ fn assert_page(reply: &Reply) {
     );
 }
 
+/// Proves C-LNK-3b.
 #[test]
 fn c_lnk_1_link_sets_the_cookie_and_redirects_on_the_same_host() {
     run(async |sim| {
@@ -229,6 +230,7 @@ fn c_lnk_1_link_needs_admin_or_minting_key_and_ends_with_it() {
     });
 }
 
+/// Proves C-TOK-3b.
 #[test]
 fn c_tok_3_link_does_not_open_a_function_that_was_deleted_and_created_again() {
     run(async |sim| {

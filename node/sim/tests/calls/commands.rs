@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 const UNCHANGED: &str = "nothing was changed";
 
+/// Proves O-REV-1b.
 #[test]
 fn o_rev_1_withdrawal_without_effect_is_reported_with_alternatives() {
     run(async |sim| {

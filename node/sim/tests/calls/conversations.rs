@@ -5,6 +5,7 @@ use pontoon_sim::{Cluster, Sidecar, run, secs};
 use serde_json::json;
 use std::collections::BTreeSet;
 
+/// Proves C-ANY-9d.
 #[test]
 fn c_any_9_turns_reach_one_worker_through_any_node_in_each_api() {
     run(async |sim| {
@@ -55,6 +56,7 @@ fn c_any_9_turns_reach_one_worker_through_any_node_in_each_api() {
     });
 }
 
+/// Proves C-SCH-2b.
 #[test]
 fn c_any_10_open_takes_a_spare_after_unused_slots_and_before_any_preemption() {
     run(async |sim| {

@@ -27,6 +27,7 @@ async fn state(fixture: &Fixture, sidecar: &Sidecar) -> [String; 2] {
     ["state", "problem"].map(|field| row[field].as_str().expect("text").to_owned())
 }
 
+/// Proves C-EJE-1b, C-EJE-1c, C-EJE-1e, C-SCH-6b and O-LOG-2c.
 #[test]
 fn c_eje_1_a_failing_worker_is_ejected_and_tried_with_one_call() {
     for kind in BOTH_KINDS {
@@ -70,6 +71,7 @@ fn c_eje_1_a_failing_worker_is_ejected_and_tried_with_one_call() {
     }
 }
 
+/// Proves C-EJE-1f.
 #[test]
 fn c_eje_1_errors_in_a_session_that_has_had_a_success_eject_nothing() {
     run(async |sim| {
@@ -165,6 +167,7 @@ fn k_hlt_3_a_later_503_of_the_default_check_ejects_at_every_node_until_it_passes
     }
 }
 
+/// Proves C-ANY-8c.
 #[test]
 fn c_any_8_a_failed_call_is_retried_once_on_another_worker() {
     run(async |sim| {
@@ -199,6 +202,7 @@ fn c_any_8_a_failed_call_is_retried_once_on_another_worker() {
     });
 }
 
+/// Proves C-ANY-8c.
 #[test]
 fn c_any_8_a_lost_call_is_retried_and_never_reported_as_not_run() {
     for (has_free_slot, status) in [(true, 200), (false, 502)] {
@@ -225,6 +229,7 @@ fn c_any_8_a_lost_call_is_retried_and_never_reported_as_not_run() {
     }
 }
 
+/// Proves C-SCH-3b.
 #[test]
 fn c_sch_3_a_crash_fails_no_queued_call() {
     for kills_sidecar in [false, true] {

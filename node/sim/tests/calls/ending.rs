@@ -44,6 +44,7 @@ async fn token(fixture: &Fixture, minter: &Function, subject: &str) -> Function 
     with_credential(minter, &text(&reply.json()["token"]))
 }
 
+/// Proves O-END-1b.
 #[test]
 fn o_end_1_key_and_subject_select_their_sessions_and_calls_at_all_nodes() {
     for options in [&["--slots", "8"][..], &["--slots", "8", "--stateless"]] {
@@ -146,6 +147,7 @@ fn o_end_1_guest_in_a_session_loses_only_its_calls() {
     });
 }
 
+/// Proves O-END-1b and O-END-1c.
 #[test]
 fn o_end_1_stateless_call_ends_by_its_id_and_unreachable_nodes_are_named() {
     run(async |sim| {

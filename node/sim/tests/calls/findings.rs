@@ -27,6 +27,7 @@ pub(super) async fn screens_of(fixture: &Fixture) -> String {
     agreed(fixture, part).await
 }
 
+/// Proves C-EJE-1d, C-EJE-1e, O-WRN-1b, O-WRN-1c, O-WRN-3b and O-WRN-3h.
 #[test]
 fn o_wrn_3_c_eje_1_all_screens_show_streams_that_end_in_an_error_until_calls_succeed() {
     run(async |sim| {
@@ -92,6 +93,7 @@ fn o_wrn_3_c_eje_1_all_screens_show_streams_that_end_in_an_error_until_calls_suc
     });
 }
 
+/// Proves K-HLT-5b and O-WRN-1c.
 #[test]
 fn k_hlt_5_server_that_lacks_its_key_is_ejected_but_not_for_a_clients_own_key() {
     for (own, failures) in [(None, 5), (Some(("authorization", "Bearer wrong")), 0)] {
@@ -156,6 +158,7 @@ fn o_sta_1_function_without_workers_and_calls_is_no_problem() {
     });
 }
 
+/// Proves O-STA-1c.
 #[test]
 fn o_sta_1_failures_count_among_the_calls_of_all_nodes() {
     run(async |sim| {
@@ -176,6 +179,7 @@ fn o_sta_1_failures_count_among_the_calls_of_all_nodes() {
     });
 }
 
+/// Proves O-STA-1c and O-WRN-3g.
 #[test]
 fn o_sta_1_three_failures_at_three_nodes_are_failing_until_calls_succeed() {
     run(async |sim| {
@@ -207,6 +211,7 @@ pub(super) async fn health_text(fixture: &Fixture) -> String {
     health.expect("only warnings")
 }
 
+/// Proves O-WRN-1f and O-WRN-3h.
 #[test]
 fn o_wrn_1_stateless_worker_is_hung_with_three_stalled_calls_or_one_while_others_wait() {
     for (kind, slots, calls, is_hung) in [
@@ -251,6 +256,7 @@ fn o_wrn_1_stateless_worker_is_hung_with_three_stalled_calls_or_one_while_others
     }
 }
 
+/// Proves O-WRN-1e.
 #[test]
 fn o_wrn_1_worker_has_stalled_after_three_calls_without_output_for_ten_minutes() {
     run(async |sim| {
@@ -271,6 +277,7 @@ fn o_wrn_1_worker_has_stalled_after_three_calls_without_output_for_ten_minutes()
     });
 }
 
+/// Proves C-EJE-1h.
 #[test]
 fn c_eje_1_error_event_without_a_code_or_output_is_only_a_warning() {
     run(async |sim| {

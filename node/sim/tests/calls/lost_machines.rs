@@ -23,6 +23,7 @@ async fn lost(fixture: &Fixture) -> String {
     agreed(fixture, part).await
 }
 
+/// Proves O-WRN-4b.
 #[test]
 fn o_wrn_4_crashed_machines_are_named_until_they_are_replaced() {
     for kind in ["--stateless", "--window=0s"] {

@@ -42,6 +42,7 @@ fn error(reply: &Reply) -> (u16, String) {
     (reply.status, text(&body["error"]["message"]))
 }
 
+/// Proves C-MOD-1c.
 #[test]
 fn c_mod_1_c_mod_2_k_mod_1_calls_reach_a_worker_with_their_model_from_any_node() {
     run(async |sim| {
@@ -89,6 +90,7 @@ fn c_mod_1_c_mod_2_k_mod_1_calls_reach_a_worker_with_their_model_from_any_node()
     });
 }
 
+/// Proves C-MOD-4c.
 #[test]
 fn c_mod_4_c_sch_5_models_outlive_their_workers_and_a_restart() {
     run(async |sim| {
@@ -179,6 +181,7 @@ fn c_mod_1_worker_without_a_list_has_every_model() {
     });
 }
 
+/// Proves C-API-2b, C-MOD-3b and C-MOD-3c.
 #[test]
 fn c_mod_3_explicit_list_rejects_every_other_way_to_a_model() {
     run(async |sim| {
@@ -276,6 +279,7 @@ fn c_mod_1_follow_up_with_another_model_goes_to_a_worker_that_lists_it() {
     });
 }
 
+/// Proves C-MOD-5c.
 #[test]
 fn c_mod_5_listed_models_take_no_calls_from_names_or_other_tenants() {
     run(async |sim| {
@@ -333,6 +337,7 @@ fn k_mod_2_localhost_is_applied_with_models_and_advised_without() {
     });
 }
 
+/// Proves C-MOD-5b and C-MOD-5c.
 #[test]
 fn c_mod_5_function_with_an_unknown_list_keeps_the_models_that_it_has_served() {
     run(async |sim| {
@@ -364,6 +369,7 @@ fn c_mod_5_function_with_an_unknown_list_keeps_the_models_that_it_has_served() {
     });
 }
 
+/// Proves C-MOD-6b.
 #[test]
 fn c_mod_6_other_names_and_new_models_reach_their_worker_from_any_node() {
     run(async |sim| {
@@ -389,6 +395,7 @@ fn c_mod_6_other_names_and_new_models_reach_their_worker_from_any_node() {
     });
 }
 
+/// Proves C-MOD-7b.
 #[test]
 fn c_mod_7_c_obj_1_ollamas_lists_cover_the_pool_and_requests_follow_their_model_or_file() {
     run(async |sim| {
@@ -451,6 +458,7 @@ fn c_que_3_o_log_2_error_and_log_name_the_reason_and_the_model() {
     });
 }
 
+/// Proves C-ANY-12b and C-ANY-12c.
 #[test]
 fn c_any_12_chosen_worker_gets_the_call_or_none_does() {
     run(async |sim| {
@@ -605,6 +613,7 @@ fn c_any_12_waiting_call_follows_its_worker_through_a_restart() {
     });
 }
 
+/// Proves O-STA-1b.
 #[test]
 fn o_sta_1_status_omits_what_calls_cannot_reach() {
     run(async |sim| {

@@ -18,6 +18,7 @@ async fn two_workers(fixture: &Fixture, name: &str) -> (Function, [Llm; 2]) {
     (function, workers)
 }
 
+/// Proves C-API-4d and C-OBJ-2.
 #[test]
 fn c_obj_1_conversation_stays_on_its_worker_through_any_node() {
     run(async |sim| {
@@ -64,6 +65,7 @@ fn c_obj_1_conversation_stays_on_its_worker_through_any_node() {
     });
 }
 
+/// Proves C-OBJ-1c and C-OBJ-2b.
 #[test]
 fn c_obj_2_unclaimed_id_behaves_as_without_lookups_and_stays_in_its_tenant() {
     run(async |sim| {
@@ -85,6 +87,7 @@ fn c_obj_2_unclaimed_id_behaves_as_without_lookups_and_stays_in_its_tenant() {
     });
 }
 
+/// Proves C-OBJ-3b.
 #[test]
 fn c_obj_3_body_beyond_the_limits_of_the_buffer_is_streamed_unchanged() {
     run(async |sim| {
@@ -150,6 +153,7 @@ fn c_obj_1c_only_functions_that_the_key_may_call_are_asked() {
     });
 }
 
+/// Proves C-OBJ-2.
 #[test]
 fn c_obj_2b_unclaimed_object_goes_to_the_only_unresponsive_worker() {
     run(async |sim| {

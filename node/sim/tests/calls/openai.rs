@@ -49,6 +49,7 @@ async fn two_models(fixture: &Fixture) -> (Function, Function) {
     (small, large)
 }
 
+/// Proves C-API-6b.
 #[test]
 fn c_api_1_c_api_2_c_err_20_model_selects_the_function_and_the_body_is_unchanged() {
     run(async |sim| {
@@ -129,6 +130,7 @@ fn c_api_1_c_api_2_c_err_20_model_selects_the_function_and_the_body_is_unchanged
     });
 }
 
+/// Proves C-API-3b.
 #[test]
 fn c_api_3_c_err_21_c_err_22_buffering_is_limited_in_size_memory_and_time() {
     run(async |sim| {
@@ -189,6 +191,7 @@ fn c_api_3_c_err_21_c_err_22_buffering_is_limited_in_size_memory_and_time() {
     });
 }
 
+/// Proves C-API-3b and C-API-3c.
 #[test]
 fn c_api_3_requests_of_one_user_wait_for_memory_and_block_no_other() {
     run(async |sim| {
@@ -233,6 +236,7 @@ fn c_api_3_requests_of_one_user_wait_for_memory_and_block_no_other() {
     });
 }
 
+/// Proves C-MOD-2b.
 #[test]
 fn c_api_4_model_list_has_what_the_caller_may_call() {
     run(async |sim| {
@@ -275,6 +279,7 @@ fn c_api_4_model_list_has_what_the_caller_may_call() {
     });
 }
 
+/// Proves C-API-4b and C-API-4e.
 #[test]
 fn c_api_4_model_list_and_health_take_no_slot_and_four_run_per_worker() {
     run(async |sim| {

@@ -63,6 +63,7 @@ fn weights_divide_new_sessions() {
     });
 }
 
+/// Proves C-RSM-1b.
 #[test]
 fn c_rsm_1_c_pin_1_weights_affect_no_open_session_and_no_named_version() {
     run(async |sim| {

@@ -37,6 +37,7 @@ async fn three_servers(fixture: &Fixture, policy: &[&str]) -> (Function, [Ollama
     )
 }
 
+/// Proves C-MOD-3c, C-MOD-9b and C-MOD-9d.
 #[test]
 fn c_mod_9_pull_succeeds_only_once_every_worker_with_its_model_has_succeeded() {
     for models in [&["--models", "auto"][..], &["--models", "small,large"], &[]] {
@@ -125,6 +126,7 @@ fn c_mod_9_concurrent_pulls_in_any_spelling_all_finish_with_one_slot_per_worker_
     }
 }
 
+/// Proves C-MOD-9c.
 #[test]
 fn c_mod_9_change_whose_model_can_not_be_read_is_rejected() {
     run(async |sim| {
@@ -142,6 +144,7 @@ fn c_mod_9_change_whose_model_can_not_be_read_is_rejected() {
     });
 }
 
+/// Proves C-MOD-9e.
 #[test]
 fn c_mod_9_change_reaches_every_ready_worker_that_lists_its_name_or_none() {
     run(async |sim| {
@@ -203,6 +206,7 @@ fn c_mod_9_change_reaches_every_ready_worker_that_lists_its_name_or_none() {
     });
 }
 
+/// Proves C-MOD-9f.
 #[test]
 fn c_mod_9_unload_of_a_colleague_reaches_every_worker_and_takes_no_slot() {
     for models in [&["--models", "auto"][..], &["--models", "small,large"], &[]] {
@@ -235,6 +239,7 @@ fn c_mod_9_unload_of_a_colleague_reaches_every_worker_and_takes_no_slot() {
     }
 }
 
+/// Proves C-API-4d.
 #[test]
 fn c_api_4_one_pull_per_worker_takes_no_slot() {
     run(async |sim| {
@@ -256,6 +261,7 @@ fn c_api_4_one_pull_per_worker_takes_no_slot() {
     });
 }
 
+/// Proves C-API-4f.
 #[test]
 fn c_api_4_counting_tokens_takes_no_slot_at_any_size() {
     for models in [&["--models", "auto"][..], &[]] {
@@ -284,6 +290,7 @@ fn c_api_4_counting_tokens_takes_no_slot_at_any_size() {
     }
 }
 
+/// Proves C-MOD-7c.
 #[test]
 fn c_mod_7_creation_finds_its_upload_or_its_base_through_any_node() {
     run(async |sim| {
@@ -317,6 +324,7 @@ fn c_mod_7_creation_finds_its_upload_or_its_base_through_any_node() {
     });
 }
 
+/// Proves C-API-4c and C-API-6b.
 #[test]
 fn c_api_4_c_api_6_read_reaches_a_server_that_has_it_in_the_only_llm_function() {
     run(async |sim| {
@@ -337,6 +345,7 @@ fn c_api_4_c_api_6_read_reaches_a_server_that_has_it_in_the_only_llm_function() 
     });
 }
 
+/// Proves C-MOD-1b.
 #[test]
 fn c_mod_1_worker_without_a_list_gets_only_names_that_no_connected_worker_lists() {
     run(async |sim| {
@@ -424,6 +433,7 @@ fn c_mod_8_unknown_name_reaches_the_server_that_replaces_the_last_one() {
     });
 }
 
+/// Proves C-KEY-8c.
 #[test]
 fn c_key_8_inference_allows_the_routes_of_a_guest_on_openai_versions_from_format_10() {
     run(async |sim| {

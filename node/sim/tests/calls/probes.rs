@@ -3,6 +3,7 @@
 use crate::calls::support::{Fixture, ONE_NODE, bearer_only};
 use pontoon_sim::{ECHO, run, secs};
 
+/// Proves C-HLT-2b.
 #[test]
 fn c_hlt_2_key_of_one_function_gets_its_health_and_opens_no_session() {
     for policy in [&["--slots", "1"][..], &["--slots", "1", "--stateless"]] {

@@ -21,6 +21,7 @@ const COMMANDS: [&[&str]; 7] = [
     &["key revoke KEY"],
 ];
 
+/// Proves C-RSM-1b.
 #[test]
 fn c_err_5_sessions_continue_after_every_command_of_a_rollout() {
     for commands in COMMANDS {

@@ -159,6 +159,7 @@ async fn section(fixture: &Fixture, models: &[&str], workers: usize) -> String {
     Vec::from_iter(lines.iter().map(|line| line.trim_end())).join("\n")
 }
 
+/// Proves C-API-4b, C-API-6b, C-MOD-2b, C-MOD-3b, C-MOD-3c, C-MOD-3d and C-MOD-7b.
 #[test]
 fn each_request_has_the_outcome_in_the_table() {
     let mut table = LEGEND.to_owned();

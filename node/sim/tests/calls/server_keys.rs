@@ -17,6 +17,7 @@ fn start(fixture: &Fixture, function: &Function, name: &str) -> Llm {
     llm
 }
 
+/// Proves C-FWD-14c.
 #[test]
 fn c_fwd_14_each_server_gets_its_own_key_through_any_node() {
     for policy in [&AUTO[..], &["--slots", "9"]] {
@@ -77,6 +78,7 @@ fn c_fwd_14_each_server_gets_its_own_key_through_any_node() {
     }
 }
 
+/// Proves K-HLT-5b.
 #[test]
 fn k_hlt_5_health_and_check_name_the_option_if_the_server_wants_a_key() {
     run(async |sim| {

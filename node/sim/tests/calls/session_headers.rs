@@ -32,6 +32,7 @@ async fn initialize(connection: &Http, function: &Function, own: &str) -> (Reply
     (reply, value)
 }
 
+/// Proves C-APP-1b.
 #[test]
 fn c_app_1_issued_value_reaches_its_session_from_any_node() {
     run(async |sim| {
@@ -88,6 +89,7 @@ fn c_app_1_issued_value_reaches_its_session_from_any_node() {
     });
 }
 
+/// Proves C-APP-2b.
 #[test]
 fn c_app_2_session_ends_without_issued_value_or_with_accepted_delete() {
     run(async |sim| {

@@ -16,6 +16,7 @@ async fn enter(fixture: &Fixture, node: usize, caller: &Function, name: &str) ->
         .await
 }
 
+/// Proves C-NAM-2b.
 #[test]
 fn c_nam_1_racing_callers_of_all_regions_get_one_session_despite_weights() {
     run(async |sim| {
@@ -89,6 +90,7 @@ fn c_nam_1_callers_wait_for_the_same_slot_and_survive_the_first_one_leaving() {
     });
 }
 
+/// Proves C-NAM-2b.
 #[test]
 fn c_nam_2_c_rid_5_c_err_23_name_has_several_sources_and_is_exact() {
     run(async |sim| {
@@ -366,6 +368,7 @@ fn c_nam_3_h_43_names_stay_unique_after_the_removal_of_their_region() {
     });
 }
 
+/// Proves C-NAM-3b and C-NAM-3d.
 #[test]
 fn c_nam_3_c_rsm_8_partitioned_node_serves_a_named_session_only_for_the_grace_period() {
     run(async |sim| {
@@ -397,6 +400,7 @@ fn c_nam_3_c_rsm_8_partitioned_node_serves_a_named_session_only_for_the_grace_pe
     });
 }
 
+/// Proves C-PIN-4b.
 #[test]
 fn c_pin_4_one_session_key_needs_no_region_in_a_cluster_with_one() {
     run(async |sim| {
@@ -409,6 +413,7 @@ fn c_pin_4_one_session_key_needs_no_region_in_a_cluster_with_one() {
     });
 }
 
+/// Proves C-NAM-4b.
 #[test]
 fn c_nam_4_ended_session_frees_its_name_and_operators_find_both() {
     run(async |sim| {
@@ -503,6 +508,7 @@ fn c_rid_6_navigation_with_cookie_of_ended_session_gets_a_new_one() {
     });
 }
 
+/// Proves C-NAM-5b.
 #[test]
 fn c_nam_5_path_segment_or_subject_names_the_session() {
     run(async |sim| {
@@ -556,6 +562,7 @@ fn c_nam_5_path_segment_or_subject_names_the_session() {
     });
 }
 
+/// Proves C-NAM-3b.
 #[test]
 fn c_nam_3c_preempted_name_waits_until_its_sidecar_confirms_or_its_worker_is_lost() {
     for (pause, confirms) in [(secs(3), true), (secs(20), false)] {

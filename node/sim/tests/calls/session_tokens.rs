@@ -42,6 +42,7 @@ async fn backend(fixture: &Fixture, options: &[&str]) -> Function {
         .await
 }
 
+/// Proves C-TOK-1b.
 #[test]
 fn c_tok_1_only_a_minting_key_mints_and_only_within_its_own_rights() {
     run(async |sim| {
@@ -264,6 +265,7 @@ fn c_tok_2_token_never_reaches_a_private_session_that_its_key_cannot() {
     });
 }
 
+/// Proves C-TOK-3b and C-TOK-4b.
 #[test]
 fn c_tok_3_c_tok_4_token_ends_with_its_time_its_key_or_the_secret_at_every_node() {
     run(async |sim| {

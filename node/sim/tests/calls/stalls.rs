@@ -55,6 +55,7 @@ fn c_eje_3_a_stalled_worker_gets_only_the_calls_for_which_no_other_slot_is_free(
     }
 }
 
+/// Proves C-EJE-3b.
 #[test]
 fn c_eje_3_output_at_another_node_clears_a_stall() {
     run(async |sim| {
@@ -87,6 +88,7 @@ async fn stalled_calls(sidecar: &Sidecar) -> String {
     )
 }
 
+/// Proves C-EJE-3b.
 #[test]
 fn c_eje_3_a_suspect_gets_a_trial_only_while_no_trusted_worker_is_idle() {
     run(async |sim| {
@@ -101,6 +103,7 @@ fn c_eje_3_a_suspect_gets_a_trial_only_while_no_trusted_worker_is_idle() {
     });
 }
 
+/// Proves C-SCH-6b.
 #[test]
 fn c_sch_1_a_slow_worker_is_never_ejected() {
     run(async |sim| {
@@ -118,6 +121,7 @@ fn c_sch_1_a_slow_worker_is_never_ejected() {
     });
 }
 
+/// Proves C-EJE-3c.
 #[test]
 fn c_eje_3_grpc_probes_do_not_stall() {
     run(async |sim| {
@@ -135,6 +139,7 @@ fn c_eje_3_grpc_probes_do_not_stall() {
     });
 }
 
+/// Proves C-EJE-3c.
 #[test]
 fn c_eje_3_get_request_does_not_count_as_a_stall() {
     run(async |sim| {

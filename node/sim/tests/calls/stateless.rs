@@ -115,6 +115,7 @@ fn c_any_2_each_grpc_call_and_stream_has_its_own_id() {
     });
 }
 
+/// Proves C-SCH-3b.
 #[test]
 fn c_any_3_killed_worker_fails_only_the_calls_it_has_received() {
     run(async |sim| {
@@ -332,6 +333,7 @@ fn worker_closing_one_connection_does_not_abort_other_http_calls() {
     });
 }
 
+/// Proves C-ANY-1c.
 #[test]
 fn c_any_1_aborted_call_exceeds_the_slots_only_until_the_worker_reads_its_reset() {
     run(async |sim| {

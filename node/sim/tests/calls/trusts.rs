@@ -106,6 +106,7 @@ fn c_key_6_restrictions_limit_a_trust_until_replaced() {
     });
 }
 
+/// Proves C-KEY-6b.
 #[test]
 fn c_key_6_signing_keys_of_a_trust_verify_no_other_trust() {
     run(async |sim| {

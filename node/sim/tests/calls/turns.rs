@@ -20,6 +20,7 @@ async fn during_flood<T>(
     }
 }
 
+/// Proves C-ANY-1b.
 #[test]
 fn c_que_1_another_user_overtakes_a_flood_at_any_node() {
     for (kind, has_ejected) in BOTH_KINDS
@@ -180,6 +181,7 @@ fn assert_reason(reply: &Reply, reason: &str) {
     assert_eq!(reply.header("x-pontoon-reason"), Some(reason));
 }
 
+/// Proves C-QUE-3b.
 #[test]
 fn c_que_3_a_timeout_in_the_queue_has_its_reason_in_a_header_and_in_the_log() {
     for kind in BOTH_KINDS {
@@ -258,6 +260,7 @@ fn c_any_1_three_nodes_keep_a_distant_worker_as_busy_as_one() {
     });
 }
 
+/// Proves C-ANY-6b.
 #[test]
 fn c_any_6_a_flood_that_fills_the_queue_loses_its_last_call_to_another_user() {
     run(async |sim| {

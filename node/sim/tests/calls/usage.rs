@@ -5,6 +5,7 @@ use pontoon_sim::{millis, run, secs};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
+/// Proves O-LOG-2b.
 #[test]
 fn o_log_2_calls_and_session_ends_name_tenant_function_subject_and_key() {
     run(async |sim| {
@@ -82,6 +83,7 @@ fn metrics_count_calls_and_slots_by_function() {
     });
 }
 
+/// Proves O-USE-2b and O-USE-2e.
 #[test]
 fn o_use_1_o_use_2_totals_agree_with_random_calls_across_restarts() {
     run(async |sim| {
@@ -208,6 +210,7 @@ fn o_use_2_slot_time_is_that_of_a_stateless_call_or_of_a_session_that_keeps_its_
     }
 }
 
+/// Proves O-USE-2c.
 #[test]
 fn o_use_2_slot_time_excludes_the_time_in_which_a_session_is_preemptible() {
     run(async |sim| {
@@ -236,6 +239,7 @@ fn o_use_2_slot_time_excludes_the_time_in_which_a_session_is_preemptible() {
     });
 }
 
+/// Proves O-USE-2c.
 #[test]
 fn o_use_2_slot_time_of_a_session_survives_a_restart() {
     run(async |sim| {
@@ -253,6 +257,7 @@ fn o_use_2_slot_time_of_a_session_survives_a_restart() {
     });
 }
 
+/// Proves O-USE-2e.
 #[test]
 fn o_use_2_absorbed_calls_and_those_that_an_operator_ends_are_no_failures() {
     run(async |sim| {

@@ -42,6 +42,7 @@ fn o_dns_1_setting_keeps_the_probe_passing() {
     });
 }
 
+/// Proves O-DNS-1b.
 #[test]
 fn o_dns_1_smaller_of_two_regions_keeps_passing() {
     run(async |sim| {

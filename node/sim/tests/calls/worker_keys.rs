@@ -305,6 +305,7 @@ fn k_att_4_key_rotation_after_revocation_loses_no_session() {
     }
 }
 
+/// Proves K-ATT-4b.
 #[test]
 fn k_att_4_eviction_ends_sessions_and_warns_if_key_is_valid() {
     run(async |sim| {
@@ -356,6 +357,7 @@ fn k_att_4_eviction_ends_sessions_and_warns_if_key_is_valid() {
     });
 }
 
+/// Proves K-ATT-4b.
 #[test]
 fn k_att_4_eviction_after_revocation_aborts_stateless_calls_and_is_final() {
     run(async |sim| {

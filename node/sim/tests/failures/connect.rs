@@ -35,6 +35,7 @@ impl Local {
     }
 }
 
+/// Proves C-LOC-2b, C-LOC-2c and C-LOC-2f.
 #[test]
 fn c_loc_2_state_survives_random_failures_and_no_call_runs_twice() {
     run(async |sim| {
@@ -122,6 +123,7 @@ fn c_loc_2_state_survives_random_failures_and_no_call_runs_twice() {
     });
 }
 
+/// Proves C-LOC-1c.
 #[test]
 fn c_loc_1_idle_session_keeps_its_slot_until_the_exit_unless_it_has_a_name() {
     for flags in [&[][..], &["--session", "room"]] {
@@ -152,6 +154,7 @@ fn c_loc_1_idle_session_keeps_its_slot_until_the_exit_unless_it_has_a_name() {
     }
 }
 
+/// Proves C-LOC-2d.
 #[test]
 fn c_loc_2_one_call_gets_the_loss_of_the_session_and_the_next_a_new_one() {
     for (flags, pause) in [(&[][..], millis(10)), (&["--session", "room"], secs(60))] {
@@ -220,6 +223,7 @@ fn c_loc_1_concurrent_first_calls_share_one_wait_for_a_slot() {
     });
 }
 
+/// Proves C-EJE-1g and C-LOC-2c.
 #[test]
 fn c_loc_2_open_skips_a_node_without_a_quorum_and_resumes_are_no_usage() {
     run(async |sim| {
@@ -262,6 +266,7 @@ fn c_loc_2_session_of_a_limited_key_survives_a_drain_and_a_pause_while_another_c
     });
 }
 
+/// Proves C-LOC-2e.
 #[test]
 fn c_loc_2_another_users_key_ends_a_private_session_only_after_the_window() {
     run(async |sim| {
@@ -320,6 +325,7 @@ fn c_loc_2_token_for_a_name_keeps_its_session_beside_a_stateless_version() {
     });
 }
 
+/// Proves C-LOC-1d.
 #[test]
 fn c_loc_1_keeps_the_session_of_a_function_that_was_stateless_at_its_start() {
     run(async |sim| {
@@ -347,6 +353,7 @@ fn c_loc_1_keeps_the_session_of_a_function_that_was_stateless_at_its_start() {
     });
 }
 
+/// Proves C-LOC-1b.
 #[test]
 fn c_loc_1_only_a_call_that_still_waits_gets_a_session() {
     run(async |sim| {
@@ -371,6 +378,7 @@ fn c_loc_1_only_a_call_that_still_waits_gets_a_session() {
     });
 }
 
+/// Proves C-ABS-4d and C-LOC-1f.
 #[test]
 fn c_abs_4_exit_leaves_a_session_that_the_credential_has_selected() {
     run(async |sim| {
@@ -398,6 +406,7 @@ fn c_abs_4_exit_leaves_a_session_that_the_credential_has_selected() {
     });
 }
 
+/// Proves C-RSM-6c.
 #[test]
 fn c_abs_4_sleeping_laptop_keeps_its_slot_for_the_window_and_protection_of_its_version() {
     for flag in ["--protect", "--window"] {
@@ -421,6 +430,7 @@ fn c_abs_4_sleeping_laptop_keeps_its_slot_for_the_window_and_protection_of_its_v
     }
 }
 
+/// Proves C-ABS-4e.
 #[test]
 fn c_abs_4_idle_session_delays_a_stopping_sidecar_only_by_its_idle_time_and_window() {
     run(async |sim| {
@@ -444,6 +454,7 @@ fn c_abs_4_idle_session_delays_a_stopping_sidecar_only_by_its_idle_time_and_wind
     });
 }
 
+/// Proves C-LOC-2d.
 #[test]
 fn c_loc_2_poll_does_not_hide_the_loss_from_another_connection() {
     run(async |sim| {
@@ -466,6 +477,7 @@ fn c_loc_2_poll_does_not_hide_the_loss_from_another_connection() {
 }
 
 /// Both clients are on one machine, so they have the same gaps. The direct one is told its session's id.
+/// Proves C-LOC-2b and C-LOC-2c.
 #[test]
 fn c_loc_2_calls_that_survive_gaps_directly_survive_them_through_connect() {
     run(async |sim| {
@@ -524,6 +536,7 @@ fn c_loc_2_calls_that_survive_gaps_directly_survive_them_through_connect() {
     });
 }
 
+/// Proves C-EJE-1g.
 #[test]
 fn c_eje_1_keepalives_that_fail_are_no_failed_calls() {
     run(async |sim| {

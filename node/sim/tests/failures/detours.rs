@@ -18,6 +18,7 @@ async fn await_health(sim: &Sim, node: &Node, within: u64, text: &str) -> String
     sim.retry(secs(within), text, check).await
 }
 
+/// Proves O-DET-1b.
 #[test]
 fn o_det_1_detour_takes_the_shortest_path_and_leaves_a_draining_node() {
     run(async |sim| {
@@ -161,6 +162,7 @@ fn o_det_4_leader_that_accepts_no_connections_transfers_leadership() {
     });
 }
 
+/// Proves O-WRN-2b.
 #[test]
 fn o_wrn_2_live_group_is_not_recovered_from_a_node_that_cannot_reach_its_leader() {
     run(async |sim| {

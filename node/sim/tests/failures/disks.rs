@@ -32,6 +32,7 @@ async fn await_bad_health(sim: &Sim, node: &Node, expected: &str) {
     sim.retry(secs(60), expected, check).await;
 }
 
+/// Proves O-DSK-1b and O-WRN-3c.
 #[test]
 fn o_dsk_1_c_rsm_8_sole_node_serves_until_its_disk_works_again() {
     run(async |sim| {
@@ -91,6 +92,7 @@ fn o_dsk_1_node_takes_its_clients_back_if_the_others_lose_their_quorum() {
     });
 }
 
+/// Proves O-DSK-1b.
 #[test]
 fn o_dsk_1_write_that_hangs_and_completes_causes_no_exit() {
     run(async |sim| {
@@ -119,6 +121,7 @@ async fn damage_directory(node: &Node) {
     node.start();
 }
 
+/// Proves O-DMG-1b.
 #[test]
 fn o_dmg_1_only_node_recovers_its_damaged_directory_each_time() {
     run(async |sim| {
@@ -136,6 +139,7 @@ fn o_dmg_1_only_node_recovers_its_damaged_directory_each_time() {
     });
 }
 
+/// Proves O-DMG-1b.
 #[test]
 fn o_dmg_1_damaged_directory_of_two_nodes_prevents_no_start_and_waits_for_an_operator() {
     run(async |sim| {
@@ -272,6 +276,7 @@ fn o_div_1_upgrade_and_snapshots_raise_no_alarm() {
     });
 }
 
+/// Proves K-ATT-5b.
 #[test]
 fn k_att_5_sidecar_starts_over_if_the_cluster_has_lost_its_bindings_or_its_generation() {
     for recovers in [false, true] {

@@ -124,6 +124,7 @@ fn o_drn_1_drain_hands_over_groups_and_sidecars_and_waits_for_streams() {
     });
 }
 
+/// Proves O-DRN-1c.
 #[test]
 fn o_drn_1_drained_node_keeps_running_and_serves_after_undrain() {
     run(async |sim| {
@@ -161,6 +162,7 @@ fn o_drn_1_drained_node_keeps_running_and_serves_after_undrain() {
     });
 }
 
+/// Proves O-DRN-1c.
 #[test]
 fn o_drn_1_deadline_aborts_streams_and_keeps_their_sessions() {
     run(async |sim| {
@@ -339,6 +341,7 @@ fn hpack_literal((name, value): (&str, &str)) -> Vec<u8> {
     bytes
 }
 
+/// Proves C-LSN-4c.
 #[test]
 fn o_drn_1_call_that_crosses_the_goaway_is_served() {
     run(async |sim| {
@@ -382,6 +385,7 @@ fn o_drn_1_call_that_crosses_the_goaway_is_served() {
     });
 }
 
+/// Proves O-DRN-1b and O-DRN-1d.
 #[test]
 fn o_drn_1_c_hlt_only_node_serves_after_sigterm_until_no_call_is_in_flight() {
     for ends_after in [100, 130] {
@@ -431,6 +435,7 @@ fn o_drn_1_c_hlt_only_node_serves_after_sigterm_until_no_call_is_in_flight() {
     }
 }
 
+/// Proves O-DRN-1b.
 #[test]
 fn o_drn_1_nodes_that_all_get_sigterm_serve_until_their_deadline() {
     run(async |sim| {
@@ -477,6 +482,7 @@ fn o_drn_1_nodes_that_all_get_sigterm_serve_until_their_deadline() {
     });
 }
 
+/// Proves O-DRN-1d.
 #[test]
 fn o_drn_1_sigterm_does_not_shorten_a_drain() {
     run(async |sim| {

@@ -40,6 +40,7 @@ fn c_lsn_4_idle_connection_stays_open_while_its_pinned_session_keeps_its_slot() 
     }
 }
 
+/// Proves C-SCH-2c.
 #[test]
 fn c_sch_2_monitor_preempts_its_own_sessions_before_one_whose_client_has_sent_the_id() {
     for (format, is_kept) in [(11, true), (10, false)] {
@@ -63,6 +64,7 @@ fn c_sch_2_monitor_preempts_its_own_sessions_before_one_whose_client_has_sent_th
     }
 }
 
+/// Proves K-ATT-6b.
 #[test]
 fn k_att_6_call_in_a_session_waits_for_the_grace_period_within_its_own_deadline() {
     for members in [&ONE_NODE[..], &Cluster::ONE_REGION] {
@@ -122,6 +124,7 @@ fn c_err_10_grpc_stream_that_loses_its_worker_or_sidecar_is_unavailable() {
     }
 }
 
+/// Proves O-DRN-1f.
 #[test]
 fn o_drn_1_stopping_node_responds_to_the_first_request_of_a_new_connection() {
     for members in [&ONE_NODE[..], &Cluster::ONE_REGION] {

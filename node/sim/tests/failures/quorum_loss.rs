@@ -12,6 +12,7 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use tonic::Code;
 
+/// Proves C-RSM-8b.
 #[test]
 fn c_err_11_opens_are_rejected_and_pinned_calls_continue() {
     run(async |sim| {
@@ -35,6 +36,7 @@ fn c_err_11_opens_are_rejected_and_pinned_calls_continue() {
     });
 }
 
+/// Proves C-RSM-8b.
 #[test]
 fn c_err_11_c_rsm_4_not_found_is_returned_only_if_it_is_certain() {
     run(async |sim| {

@@ -8,6 +8,7 @@ use pontoon_sim::{Client, Cluster, ECHO, Function, Sidecar, Worker, millis, run,
 
 const THREE_REGIONS: [(&str, &str); 3] = [("n1", "eu"), ("n2", "us"), ("n3", "asia")];
 
+/// Proves C-QUE-2b and C-RSM-6b.
 #[test]
 fn c_que_2_node_that_drains_or_dies_gives_no_session_to_its_users_other_client() {
     for is_killed in [false, true] {
@@ -57,6 +58,7 @@ async fn recycled(fixture: &Fixture, function: &Function, name: &str) -> Sidecar
     sidecar
 }
 
+/// Proves K-END-1b and K-END-1c.
 #[test]
 fn k_end_1_recycled_worker_is_full_and_an_open_ends_one_idle_session() {
     run(async |sim| {
@@ -121,6 +123,7 @@ fn k_end_1_recycled_worker_drains_before_format_10_and_connect_keeps_its_session
     });
 }
 
+/// Proves C-SCH-1b.
 #[test]
 fn c_sch_1_open_draws_again_if_its_version_is_full_but_never_a_weight_of_0() {
     run(async |sim| {
@@ -151,6 +154,7 @@ fn c_sch_1_open_draws_again_if_its_version_is_full_but_never_a_weight_of_0() {
     });
 }
 
+/// Proves C-SCH-2c.
 #[test]
 fn c_sch_2_named_session_is_preempted_only_without_an_unused_slot_in_any_region() {
     run(async |sim| {
@@ -181,6 +185,7 @@ fn c_sch_2_named_session_is_preempted_only_without_an_unused_slot_in_any_region(
     });
 }
 
+/// Proves C-SCH-4b.
 #[test]
 fn c_sch_4_open_that_waits_in_one_region_gets_a_turn_in_another() {
     run(async |sim| {

@@ -26,6 +26,7 @@ async fn restore(sim: &Sim, node: &Node) {
         .expect("the import succeeds");
 }
 
+/// Proves K-ATT-5b.
 #[test]
 fn h_42_k_att_5_running_sidecar_serves_sessions_of_a_restored_cluster() {
     run(async |sim| {
@@ -108,6 +109,7 @@ async fn restore_elsewhere(sim: &Sim, policy: &[&str]) -> (Setup, Vec<Node>) {
     (setup, old.nodes())
 }
 
+/// Proves K-ATT-5c.
 #[test]
 fn h_42_k_att_5_old_node_without_a_quorum_ends_no_session_of_a_restored_cluster() {
     run(async |sim| {
@@ -122,6 +124,7 @@ fn h_42_k_att_5_old_node_without_a_quorum_ends_no_session_of_a_restored_cluster(
     });
 }
 
+/// Proves K-ATT-5d.
 #[test]
 fn h_42_k_att_5_sidecar_between_two_clusters_backs_off_and_names_the_node() {
     run(async |sim| {
@@ -146,6 +149,7 @@ fn h_42_k_att_5_sidecar_between_two_clusters_backs_off_and_names_the_node() {
     });
 }
 
+/// Proves K-ATT-5c.
 #[test]
 fn h_42_k_att_5_stateless_worker_does_not_adopt_the_incarnation_of_a_node_without_a_quorum() {
     run(async |sim| {

@@ -243,6 +243,7 @@ fn o_joi_1_node_joins_through_a_seed_after_the_founder_was_removed() {
     });
 }
 
+/// Proves O-WRN-1d.
 #[test]
 fn o_wrn_1_health_names_a_held_format_and_settings_that_differ() {
     run(async |sim| {

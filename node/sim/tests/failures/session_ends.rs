@@ -135,6 +135,7 @@ fn h_19_c_rsm_10_not_found_of_a_repeated_delete_is_final() {
     });
 }
 
+/// Proves C-RSM-10b.
 #[test]
 fn c_rsm_10_not_found_waits_briefly_for_an_unreachable_sidecar() {
     run(async |sim| {
@@ -153,6 +154,7 @@ fn c_rsm_10_not_found_waits_briefly_for_an_unreachable_sidecar() {
     });
 }
 
+/// Proves C-RSM-10b.
 #[test]
 fn c_rsm_10_not_found_takes_one_round_trip_to_a_reachable_sidecar() {
     run(async |sim| {

@@ -41,6 +41,7 @@ async fn disconnect(sim: &Sim, client: &Client, seconds: u64) {
     sim.network().set_isolated(machine, false);
 }
 
+/// Proves C-LSN-4d.
 #[test]
 fn c_lsn_4_stopped_program_keeps_its_stream_while_its_session_lives() {
     for members in [
@@ -89,6 +90,7 @@ fn c_lsn_4_stopped_program_keeps_a_response_that_has_filled_its_socket() {
     });
 }
 
+/// Proves C-LSN-4e.
 #[test]
 fn c_lsn_4_stream_survives_a_gap_of_two_minutes_at_a_round_trip_of_100_ms() {
     // The gap begins at different times between two PINGs.
@@ -115,6 +117,7 @@ fn c_lsn_4_stream_survives_a_gap_of_two_minutes_at_a_round_trip_of_100_ms() {
     }
 }
 
+/// Proves C-LSN-4d.
 #[test]
 fn c_lsn_4_silent_client_loses_its_slot_after_the_window_and_only_that_sessions_streams() {
     run(async |sim| {
@@ -140,6 +143,7 @@ fn c_lsn_4_silent_client_loses_its_slot_after_the_window_and_only_that_sessions_
     });
 }
 
+/// Proves C-LSN-4e.
 #[test]
 fn c_lsn_4_returning_client_is_not_forwarded_until_its_resume_has_succeeded() {
     run(async |sim| {
@@ -160,6 +164,7 @@ fn c_lsn_4_returning_client_is_not_forwarded_until_its_resume_has_succeeded() {
     });
 }
 
+/// Proves C-LSN-4b and C-LSN-4d.
 #[test]
 fn c_lsn_4_missed_ping_cancels_stateless_calls_and_queued_opens() {
     for has_session in [false, true] {
@@ -197,6 +202,7 @@ fn c_lsn_4_missed_ping_cancels_stateless_calls_and_queued_opens() {
     }
 }
 
+/// Proves C-LSN-4e.
 #[test]
 fn o_drn_1_drain_does_not_wait_for_a_silent_client() {
     for members in [&ONE_NODE[..], &Cluster::ONE_REGION] {

@@ -89,6 +89,7 @@ async fn stuck_node_rejects_calls(sim: &Sim, policy: &[&str]) {
     assert!(setup.client.sum(&stuck, &valid, &[]).await.is_ok());
 }
 
+/// Proves C-HLT.
 #[test]
 fn c_key_5_stuck_node_rejects_new_sessions_until_it_has_caught_up() {
     run(async |sim| stuck_node_rejects_calls(&sim, &["--slots", "8"]).await);

@@ -22,6 +22,7 @@ async fn await_call(setup: &Setup, node: &Node, worker: &str) {
     setup.sim.retry(secs(15), "a call succeeds", call).await;
 }
 
+/// Proves C-ANY-13b.
 #[test]
 fn c_any_13_restarted_sidecar_serves_without_a_quorum_and_is_recorded_later() {
     run(async |sim| {
@@ -54,6 +55,7 @@ fn c_any_13_restarted_sidecar_serves_without_a_quorum_and_is_recorded_later() {
     });
 }
 
+/// Proves C-ANY-13b.
 #[test]
 fn c_any_13_known_drain_and_revocation_apply_without_a_quorum() {
     run(async |sim| {

@@ -55,6 +55,7 @@ fn k_con_10_a_credit_of_another_node_takes_one_more_round_trip() {
     });
 }
 
+/// Proves K-CON-10b.
 #[test]
 fn h_44_a_call_on_a_dead_idle_link_runs_once() {
     for (cut, delay_ms) in [TcpConnection::drop_silently, TcpConnection::reset]

@@ -158,6 +158,7 @@ fn k_hlt_1_h_21_unresponsive_worker_is_dead_and_returns_under_a_new_id() {
     });
 }
 
+/// Proves K-HLT-1c.
 #[test]
 fn k_hlt_1_hung_check_on_another_port_takes_the_worker_out_of_service() {
     for check in [HTTP_CHECK, "grpc://127.0.0.1:8002"] {

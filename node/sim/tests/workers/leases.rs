@@ -356,6 +356,7 @@ fn k_crd_1_relayed_call_survives_two_nat_changes() {
     }
 }
 
+/// Proves K-CRD-1b.
 #[test]
 fn k_crd_1_node_whose_tunnel_is_alive_keeps_its_call_without_a_credit_stream() {
     run(async |sim| {

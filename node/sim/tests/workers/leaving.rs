@@ -49,6 +49,7 @@ async fn attach_with_held_ends(fixture: &Fixture, function: &Function) -> (Sidec
     (sidecar, ends)
 }
 
+/// Proves C-RSM-6b and C-SCH-2d.
 #[test]
 fn c_rsm_6_k_end_1_only_cleanly_closed_sessions_are_preempted_oldest_first() {
     run(async |sim| {
@@ -170,6 +171,7 @@ async fn handover_time(sim: &Sim, delay: Duration) -> Duration {
     next.elapsed
 }
 
+/// Proves K-SLOT-1b.
 #[test]
 fn k_end_1_k_slot_1_next_session_begins_when_the_worker_has_acknowledged_the_end() {
     run(async |sim| {
@@ -181,6 +183,7 @@ fn k_end_1_k_slot_1_next_session_begins_when_the_worker_has_acknowledged_the_end
     });
 }
 
+/// Proves K-SLOT-1b.
 #[test]
 fn k_end_1_k_slot_1_next_session_waits_1_s_for_an_unacknowledged_end() {
     run(async |sim| {

@@ -69,6 +69,7 @@ fn k_ops_1_sidecar_reports_liveness_readiness_and_metrics() {
     });
 }
 
+/// Proves K-CLS-1b.
 #[test]
 fn k_cls_1_every_node_reports_why_tunnels_and_control_streams_have_closed() {
     run(async |sim| {
@@ -152,6 +153,7 @@ fn field<'a>(line: &'a str, name: &str) -> Option<&'a str> {
     })
 }
 
+/// Proves O-LOG-1b and O-LOG-1c.
 #[test]
 fn o_log_1_trace_reaches_the_worker_unchanged_and_links_calls_to_their_tunnel() {
     const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";

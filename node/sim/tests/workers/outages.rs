@@ -81,6 +81,7 @@ fn k_att_6_k_att_7_session_survives_outages_and_its_worker_returns_within_2_s() 
     });
 }
 
+/// Proves K-ATT-6b.
 #[test]
 fn k_att_6_resume_waits_for_an_unreachable_worker_and_new_sessions_avoid_it() {
     run(async |sim| {
@@ -251,6 +252,7 @@ fn k_att_7_suspect_stream_stays_in_use_if_no_replacement_comes_up() {
     });
 }
 
+/// Proves K-ATT-7b.
 #[test]
 fn k_att_7_slow_paths_keep_their_control_streams_and_report_their_round_trip() {
     for round_trip in [700, 1_100] {

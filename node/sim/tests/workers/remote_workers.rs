@@ -58,6 +58,7 @@ impl Site {
     }
 }
 
+/// Proves C-RSM-7b.
 #[test]
 fn c_rsm_7_restart_that_refuses_connections_for_400_ms_ends_the_sessions() {
     run(async |sim| {
@@ -76,6 +77,7 @@ fn c_rsm_7_restart_that_refuses_connections_for_400_ms_ends_the_sessions() {
     });
 }
 
+/// Proves K-HLT-1b.
 #[test]
 fn k_hlt_1_unreachable_worker_keeps_its_sessions_until_dead_after() {
     run(async |sim| {
@@ -97,6 +99,7 @@ fn k_hlt_1_unreachable_worker_keeps_its_sessions_until_dead_after() {
     });
 }
 
+/// Proves K-HLT-1b.
 #[test]
 fn k_hlt_1_unreachable_worker_whose_name_has_moved_is_dead() {
     run(async |sim| {

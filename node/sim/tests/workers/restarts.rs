@@ -66,6 +66,7 @@ fn k_att_8_sessions_survive_repeated_kills_of_their_sidecar() {
     });
 }
 
+/// Proves K-ATT-3c.
 #[test]
 fn k_att_3_k_att_8_sigterm_waits_only_for_connected_sessions_and_a_successor_clears_the_drain() {
     run(async |sim| {
@@ -97,6 +98,7 @@ fn k_att_3_k_att_8_sigterm_waits_only_for_connected_sessions_and_a_successor_cle
     });
 }
 
+/// Proves K-ATT-3c.
 #[test]
 fn k_att_3_c_rsm_5_sessions_end_8_s_after_a_final_stop_whatever_the_grace_period() {
     run(async |sim| {
@@ -174,6 +176,7 @@ fn second_sidecar_with_another_name_becomes_a_separate_worker() {
     });
 }
 
+/// Proves K-ATT-8c.
 #[test]
 fn k_att_8_stateless_stream_of_a_killed_sidecar_fails_when_its_successor_attaches() {
     run(async |sim| {
@@ -200,6 +203,7 @@ fn k_att_8_stateless_stream_of_a_killed_sidecar_fails_when_its_successor_attache
     });
 }
 
+/// Proves K-ATT-8b.
 #[test]
 fn k_att_8_second_sidecar_stands_by_and_takes_over_when_the_first_exits() {
     run(async |sim| {
@@ -265,6 +269,7 @@ async fn assert_served(
     }
 }
 
+/// Proves K-ATT-3b.
 #[test]
 fn k_att_3_only_worker_serves_after_sigterm_until_its_calls_have_ended() {
     for policy in [&["--stateless", "--slots", "4"][..], &["--slots", "100"]] {
@@ -287,6 +292,7 @@ fn k_att_3_only_worker_serves_after_sigterm_until_its_calls_have_ended() {
     }
 }
 
+/// Proves K-ATT-3b.
 #[test]
 fn k_att_3_only_worker_drains_in_the_last_20_s_and_with_on_drain() {
     let hook = format!("http://{}/drain", Worker::ADDRESS);
@@ -313,6 +319,7 @@ fn k_att_3_only_worker_drains_in_the_last_20_s_and_with_on_drain() {
     }
 }
 
+/// Proves K-ATT-3b.
 #[test]
 fn k_att_3_one_of_two_workers_that_stop_together_keeps_serving() {
     run(async |sim| {

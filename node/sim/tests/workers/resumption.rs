@@ -331,6 +331,7 @@ fn k_con_8_idle_streams_and_links_send_a_frame_within_30_s() {
     });
 }
 
+/// Proves K-CON-8b.
 #[test]
 fn k_con_8_worker_sees_the_close_within_10_s_after_the_entry_node_dies() {
     type Case = (fn(&Node), Duration);
@@ -380,6 +381,7 @@ fn c_err_10_streams_are_reset_at_both_ends_after_the_grace_period() {
     });
 }
 
+/// Proves K-CRD-1b.
 #[test]
 fn k_crd_1_call_keeps_its_slot_during_an_outage() {
     run(async |sim| {
@@ -412,6 +414,7 @@ fn k_crd_1_call_keeps_its_slot_during_an_outage() {
     });
 }
 
+/// Proves K-CON-8c.
 #[test]
 fn k_con_8_invalid_resumes_end_only_their_own_link() {
     run(async |sim| {

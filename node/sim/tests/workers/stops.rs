@@ -8,6 +8,7 @@ use pontoon_sim::{Sidecar, Worker, millis, run, secs};
 use tokio::io::AsyncWriteExt as _;
 use tonic::Code;
 
+/// Proves K-HLT-1d and K-HLT-1e.
 #[test]
 fn k_hlt_1_stream_outlives_its_port_while_a_successor_serves_other_sessions() {
     run(async |sim| {
@@ -35,6 +36,7 @@ fn k_hlt_1_stream_outlives_its_port_while_a_successor_serves_other_sessions() {
     });
 }
 
+/// Proves K-HLT-1d.
 #[test]
 fn k_hlt_1_calls_of_a_stopped_worker_end_at_the_drain_timeout() {
     for policy in [&["--slots", "2"][..], &["--stateless"]] {

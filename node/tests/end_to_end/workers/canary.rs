@@ -108,6 +108,7 @@ impl Silent {
 }
 
 /// All three cases are in one test, so that their 20 s stalls overlap.
+/// Proves K-END-3c and K-HLT-4b.
 #[test]
 fn k_hlt_4_a_worker_is_dead_only_if_no_canary_passes() {
     let slow = Silent::start("canary-slow", true, &[]);

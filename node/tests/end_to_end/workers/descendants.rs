@@ -76,6 +76,7 @@ fn k_end_2_detached_job_ends_with_its_worker_its_supervisor_or_its_sidecar() {
     }
 }
 
+/// Proves K-END-2c.
 #[test]
 fn k_end_2_server_outlives_its_script_after_a_sigterm_to_the_whole_job() {
     let script = "sh -c 'trap \"timeout 1 tail -f /dev/null; echo finished 1; exit\" TERM; echo pids $0 $1 $$; tail -f /dev/null & wait' $PPID $$; :";
@@ -86,6 +87,7 @@ fn k_end_2_server_outlives_its_script_after_a_sigterm_to_the_whole_job() {
     assert_eq!(printed(&sidecar, "finished "), [1]);
 }
 
+/// Proves K-END-3b.
 #[test]
 fn k_end_3_command_waits_while_the_worker_of_another_sidecar_has_its_port() {
     let address = free();
@@ -118,6 +120,7 @@ fn k_end_2_supervisor_ignores_sighup() {
     assert_eq!(printed(&sidecar, "stopped "), [1]);
 }
 
+/// Proves K-END-2b.
 #[test]
 fn k_end_2_worker_of_the_same_user_cannot_read_the_sidecars_environment_or_memory() {
     // Root can read everything, and another user may not be able to reach the build directory or our PATH.

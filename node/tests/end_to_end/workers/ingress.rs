@@ -157,6 +157,7 @@ fn start_ingress(program: &str, cluster: &Cluster, folder: &Path) -> (Process, S
     (process, address.replace("127.0.0.1:", ""))
 }
 
+/// Proves C-LOC-1h and K-CON-5b.
 #[test]
 fn k_con_5_sidecars_serve_through_the_documented_ingresses() {
     for program in ["nginx", "haproxy", "curl"] {

@@ -290,6 +290,7 @@ fn everyday(what: &str, cluster: &Cluster, keys: &[(&str, &str)]) -> Option<Valu
     Some(serde_json::from_str(&said).expect("JSON"))
 }
 
+/// Proves C-FWD-5b.
 #[test]
 fn c_lsn_1_c_err_15_everyday_clients_need_no_settings() {
     let cluster = shared();
@@ -332,6 +333,7 @@ fn c_lsn_1_c_err_15_everyday_clients_need_no_settings() {
     );
 }
 
+/// Proves C-PIN-4b.
 #[test]
 fn c_pin_4_c_err_16_connections_with_a_one_session_key_share_the_session() {
     let cluster = shared();

@@ -6,6 +6,7 @@ use crate::catalog::command::{Command, Reply};
 use crate::machine::{Clock, Machine, reborn};
 use pontoon_proto::format::ACME_LIMITS_FORMAT;
 
+/// Proves O-ACM-3d.
 #[test]
 fn o_acm_3_retry_after_binds_only_its_ca_also_in_a_snapshot() {
     let mut state = state_with_models();

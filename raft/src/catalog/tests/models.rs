@@ -58,6 +58,7 @@ fn claims(state: &Catalog) -> [Option<Claim>; 2] {
     ["llama", "qwen"].map(|name| state.models(VERSION).unwrap().claim(name))
 }
 
+/// Proves C-MOD-4c.
 #[test]
 fn c_sch_5_model_of_a_departed_worker_is_remembered_for_seven_days() {
     let mut state = state_with_models();
@@ -73,6 +74,7 @@ fn c_sch_5_model_of_a_departed_worker_is_remembered_for_seven_days() {
     assert_eq!(claims(&state), [Some(Claim::Listed), None]);
 }
 
+/// Proves C-MOD-4c.
 #[test]
 fn c_mod_4_model_is_forgotten_by_a_command_or_by_its_last_live_worker() {
     let mut state = state_with_models();

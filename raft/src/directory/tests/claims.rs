@@ -78,6 +78,7 @@ fn h_43_fence_keeps_sessions_and_rejects_late_opens() {
     );
 }
 
+/// Proves C-NAM-3c.
 #[test]
 fn c_nam_3_preempted_session_leaves_a_claim_from_format_9_on() {
     for (format, expected) in [

@@ -108,6 +108,7 @@ fn an_update_changes_the_grace_period() {
     assert_lost_after(world, 20_000);
 }
 
+/// Proves K-ATT-6b.
 #[test]
 fn k_att_6_reconnect_window_is_paused_while_the_worker_is_unreachable() {
     // The window would end after the outage, once during it, and twice during it.

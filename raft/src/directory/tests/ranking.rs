@@ -71,6 +71,7 @@ pub(super) fn blocked() -> World {
     world
 }
 
+/// Proves C-SCH-2b.
 #[test]
 fn c_sch_2_unused_slots_come_before_preemptible_ones_and_trusted_workers_before_suspects() {
     let mut world = world(1);

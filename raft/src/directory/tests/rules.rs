@@ -184,6 +184,7 @@ fn c_rsm_6_only_clean_holds_are_preempted_oldest_first_after_five_seconds() {
     assert_eq!(others, ["held 1/2", "held 1/3", "held 1/4"]);
 }
 
+/// Proves C-SCH-2d.
 #[test]
 fn c_rsm_6_hold_on_a_draining_worker_is_not_preempted() {
     let mut world = World::with_worker(1);

@@ -58,6 +58,7 @@ fn hurried() -> Ask {
     }
 }
 
+/// Proves C-RSM-6c.
 #[test]
 fn c_rsm_6_protection_is_the_minimum_however_the_client_left() {
     let departs: fn(&mut World) -> Reply = |world| {
@@ -103,6 +104,7 @@ fn c_rsm_6_protection_is_the_minimum_however_the_client_left() {
     }
 }
 
+/// Proves C-QUE-2b.
 #[test]
 fn c_que_2_session_yields_to_its_user_once_its_client_is_no_longer_awaited() {
     let crashes: fn(&mut World) = |world| _ = world.depart(1, at(3, 1), 2, BROKEN);
@@ -166,6 +168,7 @@ fn ended(world: &World) -> usize {
         .count()
 }
 
+/// Proves K-END-1b.
 #[test]
 fn k_end_1_each_waiting_open_ends_one_idle_session_and_gets_a_new_process() {
     let mut world = with_idle_recycled_workers();
@@ -191,6 +194,7 @@ fn k_end_1_each_waiting_open_ends_one_idle_session_and_gets_a_new_process() {
     assert_eq!(world.state.restarts(version(1)), 0);
 }
 
+/// Proves K-END-1b.
 #[test]
 fn k_end_1_open_waits_for_a_restart_in_progress_unless_that_is_overdue() {
     let mut world = with_idle_recycled_workers();
@@ -235,6 +239,7 @@ fn c_que_2_client_that_has_returned_is_no_longer_awaited() {
     ));
 }
 
+/// Proves C-SCH-2c.
 #[test]
 fn c_sch_2_named_session_is_preempted_last_and_not_for_packing() {
     let mut world = world(3, 0, Recycling::Off);

@@ -146,6 +146,7 @@ fn c_que_2_waiting_opens_count_against_the_limit() {
     assert_eq!(open_as(&mut world, 1, 1, Some(1), 3), Reply::Queued);
 }
 
+/// Proves C-QUE-2b.
 #[test]
 fn c_sch_4_reserved_session_yields_to_its_user_at_the_limit_from_format_9_on() {
     for (format, expected) in [(8, "held 1/0"), (9, "ended Preempted")] {

@@ -373,6 +373,7 @@ fn c_key_6_a_required_claim_matches_whole_values_list_items_and_scopes() {
     }
 }
 
+/// Proves C-KEY-6b.
 #[tokio::test]
 async fn c_key_6_a_cached_token_is_valid_only_for_the_keys_that_verified_it() {
     let world = World::new();

@@ -211,6 +211,7 @@ fn credits_are_returned_only_while_other_nodes_wait() {
     assert_eq!(t.take(plain()), None);
 }
 
+/// Proves C-ANY-1b.
 #[test]
 fn c_any_1_a_wanted_credit_serves_waiting_calls_for_15_round_trips() {
     let mut t = Test::new(&[0]);

@@ -134,6 +134,7 @@ mod tests {
     use super::*;
     use futures::FutureExt as _;
 
+    /// Proves C-API-3c.
     #[test]
     fn c_api_3_tenant_and_user_get_half_of_what_others_leave() {
         let budget = BufferBudget::new(256);

@@ -261,6 +261,7 @@ mod tests {
         builder.body(()).unwrap().into_parts().0
     }
 
+    /// Proves C-HLTb.
     #[test]
     fn c_hlt_info_is_json_and_takes_get_only() {
         let (response, trailers) = answer(&request("GET", "/info", &[]), None, || true).unwrap();

@@ -186,6 +186,7 @@ mod tests {
         assert!(preflight(&request("GET", &[("access-control-request-method", "GET")])).is_none());
     }
 
+    /// Proves C-COR-2b.
     #[test]
     fn c_cor_2_id_is_exposed_only_if_the_worker_allows_the_origin() {
         let mut headers = HeaderMap::new();

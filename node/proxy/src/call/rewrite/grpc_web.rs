@@ -116,6 +116,7 @@ mod tests {
         headers
     }
 
+    /// Proves C-FWD-5b.
     #[test]
     fn c_fwd_5_content_types_are_translated_both_ways() {
         for (asked, told, answer) in [
@@ -149,6 +150,7 @@ mod tests {
         assert!(!web.answers(&mut typed("text/html")), "an error page stays");
     }
 
+    /// Proves C-FWD-5b.
     #[test]
     fn c_fwd_5_trailers_are_the_last_frame() {
         let mut trailers = HeaderMap::new();

@@ -545,6 +545,7 @@ mod tests {
         }
     }
 
+    /// Proves C-FWD-13b.
     #[test]
     fn c_fwd_13_a_client_sets_no_identity_header_in_any_spelling() {
         for name in [

@@ -106,6 +106,7 @@ mod tests {
         check(&["POST /v1/chat/*".to_owned()], &parts, false).is_ok()
     }
 
+    /// Proves C-KEY-8d.
     #[test]
     fn c_key_8_only_an_empty_absorbed_open_needs_no_rule() {
         for (method, target, header, absorbs, expected) in [
@@ -128,6 +129,7 @@ mod tests {
         }
     }
 
+    /// Proves C-KEY-8b.
     #[test]
     fn c_key_8_paths_that_servers_normalize_are_rejected() {
         for rest in ["completions", "a%20b/", "v1.2", "%C3%A9", "a?b=/../c"] {

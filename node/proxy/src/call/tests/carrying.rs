@@ -23,6 +23,7 @@ async fn c_fwd_5_unary_call_is_forwarded_with_trailers() {
     assert_eq!(world.counters.bytes_up.get(), 5);
 }
 
+/// Proves C-FWD-13b.
 #[tokio::test]
 async fn c_fwd_5_c_fwd_13_request_trailers_are_forwarded_without_identity_headers() {
     let world = World::new().await;

@@ -302,6 +302,7 @@ async fn c_lsn_4_a_connection_without_requests_is_closed() {
     assert!(!idle.more().await);
 }
 
+/// Proves O-DRN-1e.
 #[tokio::test]
 async fn c_err_12_draining_node_responds_with_connection_close() {
     let world = World::new().await;

@@ -364,6 +364,7 @@ mod tests {
         }
     }
 
+    /// Proves O-WRN-4b.
     #[test]
     fn o_wrn_4_each_new_worker_clears_one_loss_of_its_model_and_prefers_its_host() {
         for (new, left) in [

@@ -55,6 +55,7 @@ impl Worker {
     }
 }
 
+/// Proves C-EJE-1c.
 #[test]
 fn c_eje_1_only_a_failed_trial_doubles_the_pause() {
     let mut worker = Worker::new();
@@ -101,6 +102,7 @@ fn c_eje_1_cancelled_trial_counts_from_its_start_unless_the_worker_has_stalled()
     }
 }
 
+/// Proves C-EJE-3b.
 #[test]
 fn c_eje_3_suspect_gets_no_trial_while_it_has_calls() {
     let mut worker = Worker::new();

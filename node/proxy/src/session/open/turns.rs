@@ -115,6 +115,7 @@ impl Turns {
 mod tests {
     use super::*;
 
+    /// Proves C-SCH-4b.
     #[test]
     fn c_sch_4_open_moves_only_to_a_queue_that_is_much_faster() {
         for (here, there, moves) in [

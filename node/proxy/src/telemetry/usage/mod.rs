@@ -187,6 +187,7 @@ fn remove_old(directory: &Path, today: u64) -> io::Result<()> {
 mod tests {
     use super::*;
 
+    /// Proves O-USE-2b.
     #[tokio::test]
     async fn o_use_2_old_days_are_removed_and_a_damaged_file_is_kept_aside() {
         let data = tempfile::tempdir().unwrap();

@@ -181,6 +181,7 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
+        /// Proves O-USE-2d.
         #[test]
         fn o_use_2_rows_are_limited_and_no_call_is_lost(calls in prop::collection::vec((1..9_u128, 0..30_u8), 0..200), limit in 4..40_usize) {
             let mut table = Table::new(limit);

@@ -157,6 +157,7 @@ async fn k_con_3_a_connect_that_lands_on_another_node_is_relayed_to_the_one_that
     stream.read_u8().await.unwrap_err();
 }
 
+/// Proves K-CON-2b.
 #[tokio::test]
 async fn k_con_2_unknown_issuer_gets_403_and_unreachable_issuer_502() {
     let group = Group::new(1);

@@ -190,6 +190,7 @@ mod tests {
         );
     }
 
+    /// Proves K-OPS-4d.
     #[test]
     fn k_ops_4_new_installation_keeps_only_the_lines_of_the_user() {
         let renewed = |file: &mut Vec<u8>, new: &[(&str, &str)]| {

@@ -50,6 +50,7 @@ impl Test {
     }
 }
 
+/// Proves C-ANY-9b.
 #[test]
 fn c_any_9_later_turn_stays_within_its_slack_and_then_moves_permanently() {
     for conversation in 0..8 {
@@ -92,6 +93,7 @@ fn c_any_9_call_waits_only_for_a_first_grant_and_a_forced_choice_is_forgotten() 
     assert_eq!(t.call(turn(1, Some(1))), own);
 }
 
+/// Proves C-ANY-9c.
 #[test]
 fn c_any_9_worker_that_last_ran_another_model_counts_as_busier() {
     for mut need in [plain(), turn(1, None)] {
@@ -109,6 +111,7 @@ fn c_any_9_worker_that_last_ran_another_model_counts_as_busier() {
     }
 }
 
+/// Proves C-ANY-9c.
 #[test]
 fn c_any_9_turn_waits_for_a_credit_rather_than_load_its_model_elsewhere() {
     let mut t = Test::new(&[0, 0]);
