@@ -4,6 +4,50 @@ use super::{report, root, sources};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
+/// The rows that no Rust test proves: (id, reason).
+const UNTESTED: &[(&str, &str)] = &[
+    (
+        "C-ANY-3b",
+        "A test needs an HTTP/1.1 worker that closes a reused connection when a request arrives.",
+    ),
+    (
+        "C-ANY-8b",
+        "No test uses `--retry` after a response has begun, or exceeds its size and time limits.",
+    ),
+    (
+        "C-EJE-3d",
+        "No test checks for a stall during a slow upload, an unread response or an open gRPC stream.",
+    ),
+    (
+        "C-LOC-1g",
+        "No test sends a 1xx response through `connect`.",
+    ),
+    (
+        "K-CON-10c",
+        "No test counts the worker's connections while its sidecar has only idle links.",
+    ),
+    (
+        "K-CON-4b",
+        "No test silently drops the path of a tunnel without links and times its detection.",
+    ),
+    (
+        "K-END-3d",
+        "Only the release check can run this platform's code: see chaos/platforms/mac_checks.py.",
+    ),
+    (
+        "K-OPS-3c",
+        "Starting at boot and the restart policy need a real systemd, which the tests emulate without either.",
+    ),
+    (
+        "K-OPS-3h",
+        "Only the release check can run this platform's code: see chaos/platforms/windows_checks.py.",
+    ),
+    (
+        "O-WRN-3f",
+        "No test reads `cluster health` after a node has rejected clients at its connection limit.",
+    ),
+];
+
 /// The ids of the rows of `docs/reference/contract.md`.
 fn rows() -> BTreeSet<String> {
     let text = fs::read_to_string(root().join("docs/reference/contract.md"))
@@ -26,49 +70,84 @@ fn rows() -> BTreeSet<String> {
     rows
 }
 
-/// The names of all test functions.
-fn tests() -> Vec<String> {
-    let mut tests = Vec::new();
-    for source in sources() {
-        let mut is_test = false;
-        for line in source.text.lines().map(str::trim) {
-            if line.starts_with("#[test]") || line.starts_with("#[tokio::test") {
-                is_test = true;
-            } else if let Some(rest) = line
-                .strip_prefix("fn ")
-                .or_else(|| line.strip_prefix("async fn "))
-            {
-                if is_test {
-                    tests.push(rest.split('(').next().unwrap_or_default().to_owned());
-                }
-                is_test = false;
-            }
+/// The ids in a test's name: `c_rid_3b_...` has C-RID-3b, and not C-RID-3.
+fn ids_in_name(name: &str) -> Vec<String> {
+    let words: Vec<&str> = name.split('_').collect();
+    let ids = words.windows(3).filter_map(|three| match three {
+        [kind @ ("c" | "k" | "o"), topic, number]
+            if number.starts_with(|c: char| c.is_ascii_digit()) =>
+        {
+            Some(format!("{kind}-{topic}-").to_uppercase() + number)
         }
-    }
-    tests
+        _ => None,
+    });
+    ids.collect()
 }
 
-/// Whether a test's name contains this id: `c_rid_1` matches C-RID-1, but `c_rid_12` does not.
-fn carries(test: &str, id: &str) -> bool {
-    let id = id.to_lowercase().replace('-', "_");
-    test.match_indices(&id).any(|(at, _)| {
-        (at == 0 || test[..at].ends_with('_'))
-            && !test[at + id.len()..].starts_with(|c: char| c.is_ascii_digit())
-    })
+/// The ids that the tests in a file cite, in their names or in a line `/// Proves ID, ID and ID.`
+fn citations(text: &str) -> Vec<String> {
+    let mut cited = Vec::new();
+    let mut in_comment = Vec::new();
+    let mut is_test = false;
+    for line in text.lines().map(str::trim) {
+        if let Some(list) = line.strip_prefix("/// Proves ") {
+            let ids = list
+                .split([' ', ',', '.'])
+                .filter(|word| word.contains('-'));
+            in_comment.extend(ids.map(str::to_owned));
+        } else if line.starts_with("#[test]") || line.starts_with("#[tokio::test") {
+            is_test = true;
+        } else if let Some(rest) = line.trim_start_matches("async ").strip_prefix("fn ") {
+            if is_test {
+                cited.extend(ids_in_name(rest.split('(').next().unwrap_or_default()));
+                cited.append(&mut in_comment);
+            }
+            is_test = false;
+            in_comment.clear();
+        } else if line.is_empty() {
+            in_comment.clear();
+        }
+    }
+    cited
 }
 
 #[test]
-fn every_contract_row_has_a_test_named_after_it() {
-    let tests = tests();
-    report(
-        rows()
-            .iter()
-            // A letter marks a further row of the same id.
-            .map(|id| id.trim_end_matches(char::is_lowercase))
-            .filter(|id| !tests.iter().any(|test| carries(test, id)))
-            .map(|id| format!("no test has {id} in its name"))
-            .collect(),
+fn only_full_ids_at_a_test_are_citations() {
+    let test = "/// Proves C-HLTb and O-DNS-1c.\n#[test]\nfn c_rid_3b_k_slot_12_holds() {}";
+    assert_eq!(
+        citations(test),
+        ["C-RID-3b", "K-SLOT-12", "C-HLTb", "O-DNS-1c"]
     );
+    assert!(citations(&test.replace("#[test]\n", "")).is_empty());
+}
+
+#[test]
+fn every_row_has_a_test_and_every_citation_has_a_row() {
+    let rows = rows();
+    let mut untested = rows.clone();
+    let mut wrong = Vec::new();
+    for source in sources() {
+        for id in citations(&source.text) {
+            untested.remove(&id);
+            if !rows.contains(&id) {
+                wrong.push(format!(
+                    "{} cites {id}, which is not in the contract",
+                    source.path
+                ));
+            }
+        }
+    }
+    for (id, _) in UNTESTED {
+        if !untested.remove(*id) {
+            wrong.push(format!("the exception for {id} is no longer needed"));
+        }
+    }
+    wrong.extend(
+        untested
+            .iter()
+            .map(|id| format!("no test has {id} in its name, or `/// Proves {id}.` above it")),
+    );
+    report(wrong);
 }
 
 #[test]
@@ -117,26 +196,5 @@ fn every_contract_error_has_a_troubleshooting_section() {
         faults >= 14,
         "docs/reference/contract.md has only {faults} faults"
     );
-    report(wrong);
-}
-
-#[test]
-fn every_row_that_a_test_names_is_in_the_contract() {
-    let rows = rows();
-    let mut wrong = Vec::new();
-    for test in tests() {
-        let words: Vec<&str> = test.split('_').collect();
-        for three in words.windows(3) {
-            let row = format!("{}-{}-{}", three[0], three[1], three[2]).to_uppercase();
-            let looks = ["c", "k", "o"].contains(&three[0])
-                && three[1].len() == 3
-                && three[2].starts_with(|c: char| c.is_ascii_digit());
-            if looks && !rows.iter().any(|id| id.eq_ignore_ascii_case(&row)) {
-                wrong.push(format!(
-                    "{test} names {row}, which docs/reference/contract.md does not have"
-                ));
-            }
-        }
-    }
     report(wrong);
 }
