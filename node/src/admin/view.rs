@@ -1,7 +1,7 @@
 //! Converts records of the catalog and the directories to messages of the admin API.
 
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::{NodeId, RegionId, RequestId, TenantId};
+use pontoon_proto::id::{NodeId, RequestId, TenantId};
 use pontoon_raft::catalog::command::{
     Function, Key, KeyKind, Limit, Limited, NodeStatus, Region, Tenant, Version, VersionState,
 };
@@ -26,10 +26,11 @@ pub(super) fn is_removed(catalog: &Catalog, node: NodeId) -> bool {
 }
 
 pub(super) fn region(catalog: &Catalog, region: &Region) -> pb::Region {
-    let name = |number: &RegionId| {
-        let known = catalog.region(*number);
-        known.map_or_else(|| number.to_string(), |known| known.name.clone())
-    };
+    let nearest = region
+        .nearest
+        .iter()
+        .filter_map(|number| catalog.region(*number));
+    let nearest = nearest.filter(|other| !other.is_removed);
     pb::Region {
         name: region.name.clone(),
         number: u32::from(region.number.0),
@@ -40,7 +41,7 @@ pub(super) fn region(catalog: &Catalog, region: &Region) -> pb::Region {
         .into(),
         generation: region.generation,
         pace: timing_profile(region.profile).into(),
-        nearest: region.nearest.iter().map(name).collect(),
+        nearest: nearest.map(|other| other.name.clone()).collect(),
         gone: region.is_removed,
         problem: if tolerance::lacks_regions(region, catalog) {
             "needs nodes in three regions"

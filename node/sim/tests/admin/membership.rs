@@ -221,6 +221,34 @@ fn h_24_number_of_a_removed_region_is_not_reused() {
     });
 }
 
+#[test]
+fn removed_region_is_not_listed_as_the_nearest_of_another() {
+    run(async |sim| {
+        sim.network()
+            .set_latency("us-east", "us-west", pontoon_sim::millis(40));
+        let cluster = Cluster::start(&sim, &Cluster::THREE_REGIONS).await;
+        let node = cluster.node("us-east-1");
+        let is_listed = async || {
+            let regions = node.admin(&["region", "list"]).await;
+            (0..3).any(|at| regions[at]["nearest"].to_string().contains("eu-central"))
+        };
+        sim.within(secs(120), "the distances are measured", async || {
+            is_listed().await.then_some(())
+        })
+        .await;
+        cluster.node("eu-central-1").stop().await;
+        node.admin(&["node", "remove", "eu-central-1", "--force"])
+            .await;
+        await_groups(&sim, &node, "it is in no group", |group| {
+            group["connected"] == true && !has_member(group, "eu-central-1")
+        })
+        .await;
+        node.admin(&["region", "remove", "eu-central", "--force"])
+            .await;
+        assert!(!is_listed().await);
+    });
+}
+
 /// Proves O-REG-1b.
 #[test]
 fn o_reg_1_removal_of_a_region_names_what_depends_on_it() {
