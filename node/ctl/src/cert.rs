@@ -162,11 +162,19 @@ fn node(
     let authority = read_authority(ca)?;
     let own = node_name(name, &authority.cluster);
     let mut old = make::names_in(&text::read(&out.join(NODE_CERT)).unwrap_or_default());
-    let is_renewal = san.is_empty() && old.contains(&own);
+    let is_same_node = old.contains(&own);
+    let is_renewal = san.is_empty() && is_same_node;
     old.retain(|one| *one != own);
     let (made, names, span) =
         issue(&authority, name, if is_renewal { &old } else { san }, days).map_err(Error::Usage)?;
     let out = store(out, [NODE_CERT, NODE_KEY], &made, force)?;
+    old.retain(|one| !names.iter().any(|name| name.eq_ignore_ascii_case(one)));
+    if is_same_node && !old.is_empty() {
+        crate::reply::note(&format!(
+            "the new certificate lacks these names of the old one: {}; to keep them, repeat the command with a --san for each",
+            old.join(", ")
+        ));
+    }
     let ca_cert = absolute(&ca.join(CA_CERT));
     let quoted = |path: &Path| toml::Value::from(path.to_string_lossy().into_owned()).to_string();
     Ok(format!(

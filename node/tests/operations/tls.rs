@@ -125,6 +125,12 @@ fn o_cfg_1_cert_prints_valid_configuration_and_overwrites_only_with_force() {
     assert_eq!(fs::read(&key).expect("a key"), before);
     cli::run(cert(&again).arg("--force"));
     assert_ne!(fs::read(&key).expect("a key"), before);
+    let renamed = cli::finish(cert(&again).args(["--force", "--san", "api.example.com"]));
+    let note = String::from_utf8_lossy(&renamed.stderr);
+    assert!(
+        renamed.status.success() && note.contains("old one: proxy.example.com;"),
+        "{note}"
+    );
     let refused = cli::fail(64, &mut cert(&["ca", "--out", text(&ca)]));
     assert!(refused.contains("--force"), "{refused}");
     for wrong in [
