@@ -159,6 +159,14 @@ def upgrade_sidecars(operator: Terminal) -> None:
     await_health(3, 3)
 
 
+def renew(operator: Terminal) -> None:
+    operator.run(*section(GUIDE, "Renew the certificate"))
+    renewed = run(None, "openssl", "x509", "-in", "tls/node.pem").strip()
+    handshake = ["openssl", "s_client", "-connect", "eu.example.com:443"]
+    wait_until("clients get the new certificate", lambda: renewed in run(None, *OUTSIDE, *handshake, stdin="\n"), 180)
+    await_health(3, 3)
+
+
 def scale(operator: Terminal) -> None:
     operator.run(*section(GUIDE, "Add nodes"))
     await_health(5, 3)
@@ -230,6 +238,8 @@ def follow_manual() -> None:
         upgrade_nodes(operator)
     with step("upgrade the sidecars, without a spare GPU"):
         upgrade_sidecars(operator)
+    with step("renew the certificate, under load"), load(functions):
+        renew(operator)
     for attempt in ("add and remove two nodes", "repeat that with the same names"):
         with step(f"{attempt}, under load"), load(functions):
             scale(operator)

@@ -1,6 +1,7 @@
 # One release is one region. Its nodes are called RELEASE-0, RELEASE-1 and so on, in all of the cluster, so releases of other
 # regions need other names.
 
+# It can't change after the installation.
 region: eu
 # Number of nodes. Before you lower it, drain and remove those with the highest numbers: see docs/guides/kubernetes.md.
 replicas: 3
@@ -11,6 +12,7 @@ imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 
 cluster:
+  # The --cluster of `pontoon cert ca`. It can't change after the installation.
   name: prod
   # The DNS name under which clients reach the cluster, for the URLs that `status` and `publish` print. Optional. Their port is the
   # first in `routes.clients.parentRefs`, or else that of `services.clients`: for the type NodePort, the `nodePort` that you set.
@@ -72,6 +74,7 @@ podMonitor:
   interval: 15s
   labels: {}
 
+# Kubernetes rejects changes after the installation. To grow a volume, edit its claim, data-RELEASE-N.
 storage:
   size: 10Gi
   # Empty means the default class. A network disk that is slow makes each new session slow.
