@@ -169,8 +169,11 @@ class Cloud:
                 f"default-server check port {probe['port']} inter {probe['interval']}s"
                 + f" rise {probe['healthy_threshold']} fall {probe['unhealthy_threshold']}"
                 + (" send-proxy-v2 check-send-proxy" if targets["proxy_protocol_v2"] else ""),
+                # A Network Load Balancer uses all its targets while none is healthy.
+                "option allbackups",
                 *(
-                    f"server {one['target_id']} {one['target_id']}:{one['port']}"
+                    f"server {one['target_id']}{suffix} {one['target_id']}:{one['port']}{flags}"
+                    for suffix, flags in (("", ""), ("-open", " backup no-check"))
                     for one in self.all("aws_lb_target_group_attachment", target_group_arn=targets["arn"])
                 ),
             ]
