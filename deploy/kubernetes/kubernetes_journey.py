@@ -91,12 +91,12 @@ def admin(*arguments: str) -> Any:
     return json.loads(kubectl("exec", "eu-0", "--", "pontoon", *arguments, "--output=json"))
 
 
-def await_health(nodes: int, workers: int) -> None:
+def await_health(nodes: int, workers: int, regions: int = 1) -> None:
     def is_healthy() -> bool:
         health = ["kubectl", "exec", "eu-0", "--", "pontoon", "cluster", "health", "--strict"]
         output = subprocess.run(health, capture_output=True, text=True, check=False)
         Path("/logs/health.log").write_text(output.stdout + output.stderr)
-        return output.returncode == 0 and output.stdout.startswith(f"healthy: {nodes} nodes, 2 groups, {workers} workers")
+        return output.returncode == 0 and output.stdout.startswith(f"healthy: {nodes} nodes, {regions + 1} groups, {workers} workers")
 
     wait_until(f"{nodes} nodes and {workers} workers are healthy; see health.log", is_healthy, 180)
 
@@ -222,6 +222,15 @@ def own_machine(operator: Terminal) -> None:
     expect("^healthy: 3 nodes", operator.run(context + "until pontoon cluster health; do sleep 1; done"))
 
 
+def add_regions(operator: Terminal, function: Function) -> None:
+    session = Session(function)
+    (commands,) = section(GUIDE, "Add regions")
+    operator.run(commands.replace("helm install ", "helm install --set resources.requests.cpu=10m "))
+    await_health(5, len(admin("worker", "list")), regions=3)
+    call = f"pontoon call --endpoint=https://localhost --ca-file=/etc/pontoon/tls/ca.crt --function-id={function.name} --request-id={session.id}"
+    expect(r"^sum 2\b", kubectl("exec", "-i", "ap-0", "--", *call.split(), "--api-key-file=/dev/stdin", stdin=function.api_key))
+
+
 def follow_manual() -> None:
     Path("deploy").symlink_to("/source/deploy")
     operator = Terminal()
@@ -253,6 +262,8 @@ def follow_manual() -> None:
     for function in functions:
         with step(f"a session of {function.name} survives the loss of its node"):
             lose_node(function)
+    with step("add two regions, and resume a session there"):
+        add_regions(operator, sums)
 
 
 def main() -> None:
