@@ -88,7 +88,13 @@ fn health_reports_a_full_disk_and_an_expired_certificate() {
         return skipped("no file system can be mounted here");
     }
     let launcher = own_mounts(&format!("{mount}; exec \"$@\""));
-    let cluster = Cluster::start_by(&launcher, &folder, &["--tls", "--slots", "8"], &[]);
+    // In the namespace any user is root, but the default runtime directory belongs to the real one.
+    let runtime = tempfile::tempdir().expect("a directory");
+    let environment = [(
+        "XDG_RUNTIME_DIR",
+        runtime.path().to_str().expect("a printable path"),
+    )];
+    let cluster = Cluster::start_by(&launcher, &folder, &["--tls", "--slots", "8"], &environment);
     let _logs = cluster.logs_on_panic();
     healthy_again(&cluster);
 

@@ -129,8 +129,11 @@ fn full_disk_at_startup_is_reported() {
     let folder = cluster::folder();
     let mount = folder.join("tiny");
     fs::create_dir(&mount).expect("a folder");
+    // In the namespace any user is root, but the default runtime directory belongs to the real one.
+    let runtime = tempfile::tempdir().expect("a directory");
     let own_mounts = |script: &str| {
         let mut command = Command::new("unshare");
+        command.env("XDG_RUNTIME_DIR", runtime.path());
         command.args(["--map-root-user", "--mount", "sh", "-ec", script, "sh"]);
         command.arg(&mount).arg(binary());
         command
