@@ -315,7 +315,7 @@ impl Window {
         self.trip.is_some()
     }
 
-    /// Whether the windows differ from the defaults, so that the owner must call [`check`](Self::look) periodically.
+    /// Whether the windows differ from the defaults, so that the owner must call [`Self::check`] periodically.
     pub(crate) fn has_grown(&self) -> bool {
         self.reserved.bytes() > 0 || self.shrunk || !self.held.0.paused.lock().is_empty()
     }

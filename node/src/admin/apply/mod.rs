@@ -1,7 +1,7 @@
 //! The admin API's handlers for `pontoon apply` and `pontoon catalog show`, which read and write the catalog as a declarative
 //! TOML file.
 //!
-//! [`mod@file`] reads a file, with [`table`] and [`pieces`] for its TOML. [`plan`] turns it into commands, and tries them on a copy of the catalog.
+//! [`mod@file`] reads a file, with [`table`] and [`split`] for its TOML. [`plan`] turns it into commands, and tries them on a copy of the catalog.
 //! [`fields`] describes a record in the file's terms, both for the diff and for [`show`].
 
 mod fields;
