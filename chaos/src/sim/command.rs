@@ -277,7 +277,7 @@ fn describe_summary(mut summary: Summary, options: &Options) -> (String, Vec<Str
             || options.outages
             || options.sessions)
     {
-        errors.extend(coverage.violations());
+        errors.extend(coverage.violations(options.coverage.is_some()));
     }
     (output, errors)
 }

@@ -80,6 +80,10 @@ const RUNS_MIN: u64 = 16;
 /// ... and only if they amount to this count, because a few runs may miss a rare event.
 const COUNT_MIN: u64 = 5;
 
+/// The same for the floors of a sum that later commands continue. Its seeds are new, and one fault can cause several events, so
+/// it would miss a small floor by chance. The complete sum must reach every floor.
+const COUNT_MIN_WHILE_INCOMPLETE: u64 = 50;
+
 /// The number of runs of which one must reach each hazard.
 const RUNS_FOR_HAZARDS: u64 = 1000;
 
@@ -135,19 +139,24 @@ impl Coverage {
         }
     }
 
-    /// Describes each limit that is violated.
-    pub(super) fn violations(&self) -> Vec<String> {
+    /// Describes each limit that is violated. If the sum `is_saved`, small floors apply later.
+    pub(super) fn violations(&self, is_saved: bool) -> Vec<String> {
         let runs = self.runs;
-        let scaled = |limits: &'static [(&str, u64)]| {
+        let floor_min = if is_saved && runs < RUNS_FOR_HAZARDS {
+            COUNT_MIN_WHILE_INCOMPLETE
+        } else {
+            COUNT_MIN
+        };
+        let scaled = |limits: &'static [(&str, u64)], count_min: u64| {
             let limits = limits
                 .iter()
                 .map(move |(event, limit)| (*event, limit * runs / 1000));
-            let limits = limits.filter(move |(_, limit)| runs >= RUNS_MIN && *limit >= COUNT_MIN);
+            let limits = limits.filter(move |(_, limit)| runs >= RUNS_MIN && *limit >= count_min);
             limits
                 .map(|(event, limit)| (event, self.counts.get(event).copied().unwrap_or(0), limit))
         };
-        let low = scaled(FLOORS).filter(|(_, count, floor)| count < floor);
-        let high = scaled(CEILINGS).filter(|(_, count, ceiling)| count > ceiling);
+        let low = scaled(FLOORS, floor_min).filter(|(_, count, floor)| count < floor);
+        let high = scaled(CEILINGS, COUNT_MIN).filter(|(_, count, ceiling)| count > ceiling);
         let describe = |(event, count, limit)| {
             format!("coverage: {count} {event} in {runs} seeds, and the limit is {limit}")
         };
@@ -193,10 +202,23 @@ impl Display for Coverage {
 mod tests {
     use super::*;
 
-    fn violations_of_empty_runs(runs: u64) -> usize {
+    fn violations_of_empty_runs(runs: u64, is_saved: bool) -> Vec<String> {
         let mut coverage = Coverage::default();
         (0..runs).for_each(|seed| coverage.add(seed, BTreeMap::new()));
-        coverage.violations().len()
+        coverage.violations(is_saved)
+    }
+
+    #[test]
+    fn small_floors_apply_later_to_a_saved_sum() {
+        let lacks = |event, runs, is_saved| {
+            violations_of_empty_runs(runs, is_saved)
+                .concat()
+                .contains(event)
+        };
+        assert!(lacks("leaders refused", 40, false));
+        assert!(!lacks("leaders refused", 40, true));
+        assert!(lacks("leaders refused", 200, true));
+        assert!(lacks("leader changes", 40, true));
     }
 
     #[test]
@@ -207,7 +229,7 @@ mod tests {
             let mut coverage = Coverage::load(&path).unwrap();
             (0..RUNS_FOR_HAZARDS / 2).for_each(|seed| coverage.add(seed, BTreeMap::new()));
             coverage.save(&path).unwrap();
-            let violations = coverage.violations();
+            let violations = coverage.violations(true);
             violations
                 .iter()
                 .any(|text| text.contains("no seed has reached"))
@@ -217,10 +239,12 @@ mod tests {
 
     #[test]
     fn many_empty_runs_violate_every_floor_and_miss_every_hazard() {
-        assert_eq!(violations_of_empty_runs(RUNS_MIN - 1), 0);
-        assert_eq!(
-            violations_of_empty_runs(RUNS_FOR_HAZARDS),
-            FLOORS.len() + HAZARDS.len() - RARE_HAZARDS.len()
-        );
+        for is_saved in [false, true] {
+            assert_eq!(violations_of_empty_runs(RUNS_MIN - 1, is_saved).len(), 0);
+            assert_eq!(
+                violations_of_empty_runs(RUNS_FOR_HAZARDS, is_saved).len(),
+                FLOORS.len() + HAZARDS.len() - RARE_HAZARDS.len()
+            );
+        }
     }
 }
