@@ -2,8 +2,8 @@
 //!
 //! A sidecar knows which session owns each of its slots, from the order of bindings. So a returning client still reaches its
 //! worker, and the directory is updated after the first heartbeat that succeeds again. Sessions with a connection are then
-//! entered immediately. Those whose clients came and left during the outage ([`UnreportedJoins`]) are entered and left, before their
-//! paused reconnect windows expire. Opens, ends and "not found" responses need a quorum.
+//! entered immediately. Those whose clients came and left during the outage ([`UnreportedJoins`]) are entered and left, which
+//! restarts their reconnect windows. Opens, ends and "not found" responses need a quorum.
 
 use super::Sessions;
 use super::enter::CONCURRENCY;
@@ -16,9 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::id::{RegionId, RequestId, VersionId};
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::Command;
-
 use pontoon_raft::group::Group;
-use pontoon_raft::machine::Machine as _;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -92,12 +90,10 @@ impl Sessions {
     fn may_ask_sidecar(&self, group: &Group<Directory>, target: &Target) -> bool {
         let catalog = self.0.cluster.catalog().heartbeat_age();
         let state = group.state();
-        // A group's clock stops while it has no quorum, and so do reconnect windows.
-        let lives = state.session(target.id).is_some_and(|session| {
-            let hold = state.hold(session);
-            session.binding() == Some(target.binding)
-                && hold.is_none_or(|hold| state.clock() < hold.until)
-        });
+        // Like `Enter`, this ignores an expired hold: the session lives until a log entry ends it.
+        let lives = state
+            .session(target.id)
+            .is_some_and(|session| session.binding() == Some(target.binding));
         !group.connected()
             && is_informed(catalog, group.heartbeat_age(), self.0.without_quorum)
             && lives

@@ -7,9 +7,11 @@ use crate::failures::setup::{
     assert_between, assert_echoes, unknown_id,
 };
 use futures::FutureExt as _;
+use futures::future::join_all;
 use pontoon_sim::{Node, Sim, millis, run, secs};
 use serde_json::json;
 use std::collections::BTreeSet;
+use std::time::Duration;
 use tonic::Code;
 
 /// Proves C-RSM-8b.
@@ -277,5 +279,63 @@ fn c_rsm_8_session_resumed_without_a_quorum_keeps_its_slot_after_its_old_window(
         assert!(session.record(&connection.sum(&setup.headers_for(&id), 1).await));
         let shown = setup.session(&id).await;
         assert_eq!(shown["entered_at"], json!([survivor.name]));
+    });
+}
+
+/// How long a sidecar may act on a node's last heartbeat: that counts for 3 s, the node notifies it once a second, and a
+/// resume asks it four times a second.
+const QUORUM_REPORTED: Duration = millis(4_250);
+
+fn heartbeat_age(node: &Node) -> Duration {
+    let (_, group) = &node.groups().expect("a running node").regions()[0];
+    group.heartbeat_age().expect("a heartbeat")
+}
+
+/// The quorum comes and goes, and each node notices that at a different time. Clients pause for longer than their slots are
+/// protected, so some protections end just as the quorum is lost.
+#[test]
+fn c_rsm_8_sessions_resume_while_disks_stall_at_random() {
+    run(async |sim| {
+        let setup = Setup::one_region(&sim, "48").await;
+        let nodes = setup.cluster.nodes();
+        let open = async |_| Session::new(&setup.client.sum(&nodes[0], &setup.function, &[]).await);
+        let sessions = join_all((0..48).map(open)).await;
+
+        let end = sim.elapsed() + secs(120);
+        let pause = || sim.advance(millis(sim.below(12_000) as u64));
+        let stall = async {
+            while sim.elapsed() < end {
+                let sync = secs([0, 1, 2, 3, 10][sim.below(5)]);
+                sim.note(format_args!("syncs take {sync:?}"));
+                nodes.iter().for_each(|node| node.disk().slow(sync));
+                pause().await;
+            }
+        };
+        let resume = async |mut session: Session| {
+            while sim.elapsed() < end {
+                pause().await;
+                let node = &nodes[sim.below(3)];
+                let id = [("nvcf-reqid", &*session.id)];
+                let response = setup.client.sum(node, &setup.function, &id).await;
+                if !session.record(&response) {
+                    // The only exception: the quorum has returned at another node first.
+                    response.assert_error(Code::Unavailable, UNAVAILABLE);
+                    assert!(heartbeat_age(node) >= OUTAGE, "{response:?}");
+                    let mut ages = nodes.iter().map(heartbeat_age);
+                    assert!(ages.any(|age| age < QUORUM_REPORTED), "{response:?}");
+                }
+            }
+            session
+        };
+        let ((), mut sessions) = tokio::join!(stall, join_all(sessions.into_iter().map(resume)));
+
+        nodes.iter().for_each(|node| node.disk().slow(secs(0)));
+        let is_recent = |node| heartbeat_age(node) < secs(2);
+        let has_recovered = async || nodes.iter().all(is_recent).then_some(());
+        sim.within(secs(30), "the quorum returns", has_recovered)
+            .await;
+        for node in &nodes {
+            setup.assert_resume(node, &mut sessions).await;
+        }
     });
 }
