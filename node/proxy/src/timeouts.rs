@@ -39,6 +39,10 @@ pub(crate) const TUNNEL: Duration = Duration::from_secs(10);
 /// A tunnel for a call that can go to another worker: the first one of a new session, or one for a stateless call.
 pub(crate) const FIRST_TUNNEL: Duration = Duration::from_secs(2);
 
+/// How long a resume still waits for its dial after the directory has failed to respond. It covers one lost packet, and is
+/// short because another region may be able to serve the client.
+pub(crate) const OUTAGE_TUNNEL: Duration = Duration::from_secs(2);
+
 /// How long an open on an idle link runs alone, beyond two round trips. A dead link must not cost much more than a dial.
 pub(crate) const OPEN_HEAD_START: Duration = Duration::from_millis(400);
 

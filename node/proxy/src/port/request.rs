@@ -1,8 +1,8 @@
 //! Asks a sidecar to dial a tunnel, to resume one, or to end a session. The request goes over its control stream, at this node
 //! or at another one where it is attached.
 
-use super::WorkerPort;
 use super::sidecars::end_session;
+use super::{RelayState, WorkerPort};
 use crate::timeouts;
 use crate::tunnel::{Target, Transport, TunnelError, WorkerRef};
 use futures::StreamExt as _;
@@ -211,6 +211,14 @@ impl WorkerPort {
                 () = sleep(pause) => {}
             }
         }
+    }
+
+    /// Whether a sidecar is attached here, or at a node that responds. Without a quorum, the latter may be outdated.
+    pub(crate) fn can_reach(&self, to: WorkerRef) -> bool {
+        let is_live_peer =
+            |node| node != self.at().node && self.nodes.relay_state(node) != RelayState::Dead;
+        let mut nodes = self.attached_nodes(to).into_iter().flatten();
+        self.sidecars.is_welcomed(to.worker) || nodes.any(is_live_peer)
     }
 
     /// How long a node is tried alone. Zero if it missed its last ping, or if it is this node and has not welcomed the sidecar:

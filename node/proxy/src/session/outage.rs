@@ -13,13 +13,15 @@ use crate::tunnel::{Target, Tunnel};
 use crate::upstream::{Purpose, TunnelRequest};
 use futures::{StreamExt as _, stream};
 use parking_lot::{Mutex, MutexGuard};
+use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RegionId, RequestId, VersionId};
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::Command;
 use pontoon_raft::group::Group;
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 /// The delay before retrying a sidecar that did not confirm a session. Nodes report to it in each ping whether they have a quorum.
 const ASK_AGAIN: Duration = Duration::from_millis(250);
@@ -63,27 +65,64 @@ impl UnreportedJoins {
 }
 
 impl Sessions {
-    /// Requests a tunnel from the session's sidecar until the sidecar confirms the session.
-    pub(super) async fn confirm_at_sidecar(
+    /// Waits until either the sidecar confirms a session, which yields a tunnel, or the directory completes `enter`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `enter`. Late in an outage it fails faster than a distant sidecar can dial, so a dial in flight
+    /// gets more time.
+    pub(super) async fn confirm(
         &self,
         group: &Group<Directory>,
         target: &Target,
         request: TunnelRequest,
-    ) -> Tunnel {
-        let request = request.returning(Purpose::NoQuorum);
+        enter: impl Future<Output = Result<(), Fault>>,
+    ) -> Result<Option<Tunnel>, Fault> {
+        let port = self.port();
+        let worker = target.worker();
+        let mut enter = pin!(enter);
         loop {
-            if self.may_ask_sidecar(group, target) {
-                match self.0.upstream.tunnel(target, request).await {
-                    Ok(tunnel) => {
-                        tracing::info!(session = %target.id, worker = %target.binding.worker, "resumed a session whose directory has no quorum: its sidecar has confirmed it");
-                        return tunnel;
+            let mut attempt = pin!(self.ask_sidecar(group, target, request));
+            tokio::select! {
+                tunnel = &mut attempt => if tunnel.is_some() {
+                    return Ok(tunnel);
+                },
+                entered = &mut enter => {
+                    if entered == Err(Fault::DirectoryUnavailable) && port.can_reach(worker) {
+                        let within = port.dial_timeout(worker, timeouts::OUTAGE_TUNNEL);
+                        if let Ok(Some(tunnel)) = timeout(within, attempt).await {
+                            return Ok(Some(tunnel));
+                        }
                     }
-                    Err(error) => {
-                        tracing::debug!(session = %target.id, %error, "a sidecar has not confirmed a session");
-                    }
+                    return entered.map(|()| None);
                 }
             }
-            sleep(ASK_AGAIN).await;
+            if let Ok(entered) = timeout(ASK_AGAIN, &mut enter).await {
+                return entered.map(|()| None);
+            }
+        }
+    }
+
+    /// Requests a tunnel from the session's sidecar once; `None` if it does not confirm the session, or must not be asked.
+    async fn ask_sidecar(
+        &self,
+        group: &Group<Directory>,
+        target: &Target,
+        request: TunnelRequest,
+    ) -> Option<Tunnel> {
+        if !self.may_ask_sidecar(group, target) {
+            return None;
+        }
+        let request = request.returning(Purpose::NoQuorum);
+        match self.0.upstream.tunnel(target, request).await {
+            Ok(tunnel) => {
+                tracing::info!(session = %target.id, worker = %target.binding.worker, "resumed a session whose directory has no quorum: its sidecar has confirmed it");
+                Some(tunnel)
+            }
+            Err(error) => {
+                tracing::debug!(session = %target.id, %error, "a sidecar has not confirmed a session");
+                None
+            }
         }
     }
 

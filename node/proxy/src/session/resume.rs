@@ -152,11 +152,11 @@ impl Sessions {
             }
             Resume::ConfirmAtSidecar => {
                 // No other order may be sent yet: it could revive an ended session that the sidecar has forgotten.
-                tokio::select! {
-                    tunnel = self.confirm_at_sidecar(&group, target, normal) => return Ok(joined.with_tunnel(tunnel)),
-                    entered = self.enter(&group, id, seq, request.window, request.deadline) => entered?,
+                let enter = self.enter(&group, id, seq, request.window, request.deadline);
+                match Box::pin(self.confirm(&group, target, normal, enter)).await? {
+                    Some(confirmed) => Ok(confirmed),
+                    None => tunnel(normal).await,
                 }
-                tunnel(normal).await
             }
             Resume::Speculative(purpose) => {
                 self.spawn_enter(&group, id, seq, request);

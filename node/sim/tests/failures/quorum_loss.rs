@@ -339,3 +339,42 @@ fn c_rsm_8_sessions_resume_while_disks_stall_at_random() {
         }
     });
 }
+
+#[test]
+fn c_rsm_8_session_of_a_distant_worker_resumes_late_in_an_outage() {
+    run(async |sim| {
+        let (setup, majority, survivors) = start_and_choose_majority(&sim).await;
+        let attached = setup.sidecar.attached(2).await;
+        let is_attached = |node: &Node| attached.contains(&node.name);
+        assert!(!survivors.iter().all(is_attached), "one must ask a peer");
+        let mut sessions = [setup.open(&survivors[0]).await];
+        let machine = setup.sidecar.worker.machine().ip();
+        sim.network().set_delay(machine, millis(300));
+        for node in &survivors {
+            node.admin(&["session", "show", &sessions[0].id]).await;
+        }
+
+        majority.iter().for_each(Node::kill);
+        sim.advance(2 * OUTAGE).await;
+        for node in &survivors {
+            setup.assert_resume(node, &mut sessions).await;
+        }
+    });
+}
+
+#[test]
+fn c_err_11_resume_fails_fast_at_a_node_that_reaches_neither_quorum_nor_sidecar() {
+    run(async |sim| {
+        let setup = Setup::one_region(&sim, "1").await;
+        let [leader, follower, entry] = setup.leader_first("eu").await;
+        let session = setup.open(&entry).await;
+        let machine = setup.sidecar.worker.machine().ip();
+        let others = [leader.ip(), follower.ip(), machine];
+        sim.network().partition(&[entry.ip()], &others);
+        sim.advance(2 * OUTAGE).await;
+
+        let response = setup.call(&entry, &session.id).await;
+        response.assert_error(Code::Unavailable, UNAVAILABLE);
+        assert_at_most(response.elapsed, LAST_ATTEMPT + millis(10));
+    });
+}
