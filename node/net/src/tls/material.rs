@@ -37,7 +37,11 @@ pub(super) struct Material {
 /// The only cryptography provider. Servers keep rustls's ranking of key exchange groups, even if that costs a client
 /// a second round trip: X25519MLKEM768, then P-384, then X25519 or P-256.
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
+    let provider = rustls::crypto::aws_lc_rs::default_provider();
+    // The first use seeds the generator from CPU jitter, which takes 70 ms of CPU and must not count toward a handshake's
+    // timeout. An error would recur in that handshake.
+    provider.secure_random.fill(&mut [0]).ok();
+    Arc::new(provider)
 }
 
 /// Checked certificates and key, with the verifiers for other nodes' certificates.
