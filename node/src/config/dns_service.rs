@@ -215,7 +215,7 @@ mod tests {
             loaded.drain_notice().as_secs()
         };
         assert_eq!(notice(""), 0);
-        assert_eq!(notice(GOOD), 6);
+        assert_eq!(notice(GOOD), 8);
         assert_eq!(notice(&format!("{GOOD}ttl_seconds = 3600\n")), 15);
         assert_eq!(notice(&format!("{GOOD}[limits]\ndrain_notice_ms = 0\n")), 0);
     }

@@ -41,8 +41,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The time until all nodes know a change in another's readiness. They ping each other once per second.
-const READINESS_DELAY: Duration = Duration::from_secs(1);
+/// How long after the TTL clients can still arrive at a draining node. The other nodes' servers take a second to learn of the
+/// drain, Unbound keeps a record for up to a second beyond its TTL, and the third second is for the client to connect.
+const DNS_NOTICE_MARGIN: Duration = Duration::from_secs(3);
 
 /// The upper limit of the default drain notice, which waits for DNS caches to expire.
 const DNS_NOTICE_MAX: Duration = Duration::from_secs(15);
@@ -293,10 +294,11 @@ impl Config {
     }
 
     /// How long a draining node still accepts new clients. If it serves DNS, the default covers cached responses that
-    /// name only this node: the TTL, plus [`READINESS_DELAY`] until the other nodes' servers learn of the drain.
+    /// name only this node: the TTL, plus [`DNS_NOTICE_MARGIN`].
     pub fn drain_notice(&self) -> Duration {
         let of_answers = |service: &DnsService| {
-            (Duration::from_secs(u64::from(service.zone.ttl)) + READINESS_DELAY).min(DNS_NOTICE_MAX)
+            (Duration::from_secs(u64::from(service.zone.ttl)) + DNS_NOTICE_MARGIN)
+                .min(DNS_NOTICE_MAX)
         };
         match self.limits.drain_notice_ms {
             Some(asked) => Duration::from_millis(asked),
