@@ -10,12 +10,12 @@ use super::hello::{
     AcceptedHello, Rejection, STANDBY, accept_hello, changed, invalid_key, lost, malformed,
     read_directory, replaced, shown, unavailable,
 };
-use super::sidecars::{NewStream, QUEUE, Registration, Report, Sender, try_send};
+use super::sidecars::{NewStream, QUEUE, Report, Sender, try_send};
 use super::unauthenticated::ConnectionPermit;
 use super::{WorkerPort, rollback, takeover};
 use crate::timeouts;
 use futures::StreamExt as _;
-use pontoon_net::tasks;
+use pontoon_net::{clock, tasks};
 use pontoon_proto::connect;
 use pontoon_proto::grpc::Replies;
 use pontoon_proto::id::{RequestId, WorkerId};
@@ -148,19 +148,19 @@ async fn attach<'a>(
     }
     let stale = stale_sessions(directories, &hello).await?;
     let has_stale = !stale.is_empty();
+    let mut control = Box::new(Control::new(port, hello, sender.clone(), registration));
     let mut statuses = Vec::new();
     if has_stale {
-        registration.welcome(welcome(port, &hello, &stale));
-        let released = await_releases(request.get_mut(), stale, &registration);
+        let welcome = welcome(port, &control.hello, &stale);
+        control.registration.welcome(welcome);
+        let released = await_releases(request.get_mut(), stale, &mut control);
         let released = timeout(timeouts::HELLO, released).await;
         statuses = released
             .map_err(|_| unavailable("timed out waiting for sessions to be released"))??;
     }
-    let mut control = Box::new(Control::new(port, hello, sender.clone(), registration));
     control.admit().await?;
     for message in statuses {
-        // If the message ends the stream, the next read notices that.
-        let _end = control.handle(message);
+        control.end = control.end.or(control.handle(message));
     }
     if !has_stale {
         let welcome = Welcome {
@@ -316,37 +316,43 @@ fn welcome(port: &WorkerPort, hello: &AcceptedHello, stale: &BTreeSet<RequestId>
 }
 
 /// Waits until the sidecar has confirmed the end of these sessions. Returns the last status message of each kind that arrived
-/// meanwhile. Reports reach their waiters; other messages are repeated later, or useless before the attach.
+/// meanwhile, because the sidecar sends those only once. Reports take effect immediately.
 async fn await_releases(
     inbound: &mut Streaming<SidecarMessage>,
     mut sessions: BTreeSet<RequestId>,
-    registration: &Registration<'_>,
+    control: &mut Control<'_>,
 ) -> Result<Vec<Message>, Rejection> {
     let mut statuses = Vec::new();
     while !sessions.is_empty() {
         let Ok(Some(received)) = inbound.message().await else {
             return Err(unavailable("the stream failed"));
         };
+        control.received = clock::now();
         match received.message {
             Some(Message::SessionEnded(ended)) => {
                 if let Some(id) = RequestId::from_slice(&ended.request_id) {
                     sessions.remove(&id);
-                    registration.report(&Report::SessionEnded(id), Outcome::Passed);
+                    let report = Report::SessionEnded(id);
+                    control.registration.report(&report, Outcome::Passed);
+                }
+                if ended.lost {
+                    control.session_ended(&ended);
                 }
             }
-            Some(Message::DialFailed(failed)) => {
-                registration.report(&Report::DialFailed(failed.ticket), Outcome::DialFailed);
-            }
+            Some(report @ Message::DialFailed(_)) => control.end = control.handle(report),
             Some(
                 status @ (Message::Health(_)
                 | Message::Models(_)
                 | Message::Draining(_)
+                | Message::Undraining(_)
+                | Message::Stopping(_)
                 | Message::WorkerDead(_)),
             ) => {
                 statuses.retain(|older| discriminant(older) != discriminant(&status));
                 statuses.push(status);
             }
-            _ => {}
+            // These are repeated later, or useless before the attach.
+            Some(Message::Hello(_) | Message::Pong(_) | Message::Holding(_)) | None => {}
         }
     }
     Ok(statuses)

@@ -119,13 +119,14 @@ pub(super) struct Control<'a> {
     is_published: bool,
     began: Instant,
     /// When the last message arrived.
-    received: Instant,
+    pub(super) received: Instant,
     heartbeat: Heartbeat,
     /// The sidecar's count, from its last pong.
     resumed_tunnels: u64,
     /// When the measurements were last proposed.
     updated: Option<Instant>,
-    end: Option<StreamEnd>,
+    /// Why the stream has ended. A message that arrived before the attach may set this.
+    pub(super) end: Option<StreamEnd>,
     /// The cause of the worker's death, if the sidecar has reported it.
     death: String,
     /// The drain reasons as the sidecar wants them.
@@ -251,6 +252,9 @@ impl<'a> Control<'a> {
         &mut self,
         inbound: &mut Streaming<SidecarMessage>,
     ) -> Result<StreamEnd, Rejection> {
+        if let Some(end) = self.end {
+            return Ok(end);
+        }
         let port = self.port;
         let mut boots = port.directories.boots();
         let replaced = self.registration.replaced.clone();
@@ -537,7 +541,7 @@ impl<'a> Control<'a> {
 
     /// The sidecar has ended a session. It ends in the directory too if its worker process has exited, or if all its nodes are
     /// lost, so that no client knows it (H-15).
-    fn session_ended(&self, ended: &SessionEnded) {
+    pub(super) fn session_ended(&self, ended: &SessionEnded) {
         let Some(id) = RequestId::from_slice(&ended.request_id) else {
             return;
         };

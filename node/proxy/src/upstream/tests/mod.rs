@@ -1,5 +1,6 @@
 //! Test fixtures: worker ports on real sockets, with an in-memory directory. Tests of other modules use them too.
 
+mod attach;
 mod backlog;
 mod far;
 mod idle_links;

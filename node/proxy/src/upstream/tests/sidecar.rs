@@ -1,23 +1,19 @@
 //! Tests of a real sidecar between real worker ports and an HTTP/2 worker, all on loopback: attaching, tunnels, session ends,
 //! fencing, restarts and drains.
 
+use super::attach::control_stream;
 use super::{Group, KEY, Node, REGION, until};
 use crate::tunnel::{CallKind, Tunnel, TunnelError};
 use crate::upstream::TunnelRequest;
 use bytes::Bytes;
-use futures::StreamExt as _;
 use pontoon_net::drain::{Drain, Stage};
 use pontoon_net::forward_proxy::ForwardProxy;
-use pontoon_net::grpc;
 use pontoon_net::socket::{TcpListener, TcpStream};
 use pontoon_net::tasks;
 use pontoon_proto::id::WorkerId;
 use pontoon_proto::peer::pass_reply::Outcome;
 use pontoon_proto::worker::refused::Reason;
-use pontoon_proto::worker::worker_client::WorkerClient;
-use pontoon_proto::worker::{
-    Hello, NodeMessage, OpenTunnel, SidecarMessage, node_message, sidecar_message,
-};
+use pontoon_proto::worker::{Hello, NodeMessage, OpenTunnel, node_message};
 use pontoon_raft::directory::command::{Command, DrainReason, EndReason};
 use pontoon_sidecar::options::{Secret, Settings};
 use pontoon_sidecar::transport::Transport;
@@ -490,19 +486,7 @@ async fn h_21_a_second_hello_under_the_id_of_a_live_one_is_refused() {
         instance: group.directory().contact(id).unwrap().instance,
         ..Hello::default()
     };
-    let hello = SidecarMessage {
-        message: Some(sidecar_message::Message::Hello(hello)),
-    };
-    let said = futures::stream::iter([hello]).chain(futures::stream::pending());
-    let mut request = tonic::Request::new(said);
-    let key = format!("Bearer {KEY}").parse().unwrap();
-    request.metadata_mut().insert("authorization", key);
-    let stream = pontoon_net::socket::dial(&node.address, Duration::from_secs(30))
-        .await
-        .unwrap();
-    let channel = grpc::channel(stream, "node", |endpoint| endpoint);
-    let mut copy = WorkerClient::new(channel.await.unwrap());
-    let mut answers = copy.attach(request).await.unwrap().into_inner();
+    let mut answers = control_stream(&node, hello, Vec::new()).await;
     let answer = answers.message().await.unwrap().unwrap().message;
     let Some(node_message::Message::Refused(refused)) = answer else {
         panic!("{answer:?}");
