@@ -526,8 +526,9 @@ impl WorkerIncarnation {
                 continue;
             };
             {
-                let slots = &mut self.lock().slots;
-                if slots.is_over(session.generation) || !slots.forget(id, session.slot) {
+                let State { ended, slots, .. } = &mut *self.lock();
+                // A sidecar that stops has emptied its slots, and a successor may keep their sessions.
+                if *ended || slots.is_over(session.generation) || !slots.forget(id, session.slot) {
                     continue;
                 }
             }
@@ -667,5 +668,58 @@ impl WorkerIncarnation {
 pub(super) fn message(message: Message) -> SidecarMessage {
     SidecarMessage {
         message: Some(message),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::options::{Options, tests::options};
+    use crate::worker::health::LastReceived;
+    use pontoon_proto::id::RegionId;
+
+    fn incarnation() -> Arc<WorkerIncarnation> {
+        let key = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(key.path(), "key").expect("written");
+        let options = Options {
+            worker_key_file: Some(key.path().to_owned()),
+            ..options()
+        };
+        let settings = Arc::new(options.settings().expect("settings"));
+        let probe = settings.health_probe(LastReceived::default());
+        let status = WorkerStatus {
+            serving: true,
+            ..WorkerStatus::default()
+        };
+        Arc::new(WorkerIncarnation::new(
+            settings,
+            Arc::default(),
+            status,
+            probe.found().clone(),
+            None,
+            Origin::Fresh,
+        ))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn k_att_3_h_15_stopping_sidecar_does_not_report_a_used_session_as_unknown() {
+        for (is_used, stops) in [(false, false), (true, false), (true, true)] {
+            let incarnation = incarnation();
+            let id = RequestId::mint(RegionId(1), random::bytes());
+            let admitted = incarnation.admit(id, &OpenTunnel::default());
+            drop(admitted.expect("a free slot"));
+            if is_used {
+                assert!(incarnation.offer(id, 0));
+            }
+            let sessions = incarnation.held();
+            if stops {
+                incarnation.die("the sidecar stops").await;
+            }
+
+            let (reply, mut replies) = mpsc::channel(1);
+            incarnation.forget(Forget { sessions }, &reply);
+            drop(reply);
+            assert_eq!(replies.recv().await.is_none(), is_used, "stops: {stops}");
+        }
     }
 }

@@ -535,7 +535,7 @@ impl Settings {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     #[test]
@@ -598,7 +598,7 @@ mod tests {
         assert!(error.text.contains("truncated"), "{error}");
     }
 
-    fn options() -> Options {
+    pub(crate) fn options() -> Options {
         Options {
             install: false,
             uninstall: false,
