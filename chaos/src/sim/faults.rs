@@ -4,6 +4,7 @@
 use super::cuts::Cutter;
 use super::deployment::{Deployment, NODE_LOST_AFTER, node_id};
 use super::history::Excuses;
+use super::liveness::VanishedClients;
 use super::random::Random;
 use super::transport::{Links, MessageFaults};
 use super::world::World;
@@ -25,10 +26,6 @@ const SHORT_OUTAGE: Range<u64> = 100..4000;
 
 /// The minimum time between the starts of two such outages, so that together they don't exceed the grace period.
 const OUTAGE_INTERVAL: Duration = secs(12);
-
-/// How long a node may keep the calls of an HTTP/2 client whose connection was dropped silently (C-LSN-4): 15 s until its next
-/// PING, and a TCP user timeout of 120 s. The PING's own timeout is longer after a large response.
-const VANISHED_CLIENT_KEPT: Duration = secs(135);
 
 /// A fault with a duration. Numbers are indexes of nodes, or of workers with their sidecars.
 pub(super) enum Fault {
@@ -84,8 +81,7 @@ pub(super) struct Nemesis {
     damaged: Option<usize>,
     /// The earliest time of the next short outage.
     next_outage: Duration,
-    /// The time by which the nodes must have closed all client connections that were dropped silently.
-    pub(super) vanished_clients_closed: Duration,
+    pub(super) vanished_clients: VanishedClients,
 }
 
 #[derive(Clone, Copy)]
@@ -133,7 +129,7 @@ impl Nemesis {
             crashed: BTreeMap::new(),
             damaged: None,
             next_outage: Duration::ZERO,
-            vanished_clients_closed: Duration::ZERO,
+            vanished_clients: VanishedClients::default(),
         }
     }
 
@@ -601,7 +597,7 @@ impl Nemesis {
                     connection.drop_silently();
                     let to = connection.to();
                     if self.nodes.iter().any(|node| node.address("client") == to) {
-                        self.vanished_clients_closed = self.world.now() + VANISHED_CLIENT_KEPT;
+                        self.vanished_clients.record(to, self.world.now());
                     }
                     self.report("connections dropped", &name);
                 }

@@ -4,10 +4,12 @@ use super::clients::Clients;
 use super::deployment::Deployment;
 use super::world::World;
 use futures::future::join_all;
+use pontoon_raft::directory::session::KEPT;
 use pontoon_raft::group::Group;
 use pontoon_raft::machine::Machine;
 use pontoon_sim::{Call, Client, ECHO, Function, Node, millis, secs};
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -16,6 +18,11 @@ pub(super) const LIMIT: Duration = secs(60);
 
 /// How long a node keeps a relay that its entry node has closed, if the sidecar is unresponsive: `LEFT_MAX` of the proxy's relays.
 const RELAY_LINGER: Duration = secs(60);
+
+/// How long a node may keep the calls of an HTTP/2 client whose connection was dropped silently (C-LSN-4): 15 s until its next
+/// PING, and a TCP user timeout of 120 s. The PING's own timeout is longer after a large response. A client with a session stays
+/// until that session ends, which `capacity` causes unless it is dormant.
+const VANISHED_CLIENT_KEPT: Duration = secs(135);
 
 /// The timeout of a call that takes a slot. It is longer than the version's `--wait`.
 const CALL_TIMEOUT: Duration = secs(4);
@@ -26,6 +33,33 @@ const IDLE_GAUGES: [&str; 3] = [
     "nvcf_grpc_proxy_service_active_http_requests_total",
     "nvcf_grpc_proxy_service_worker_connections_active",
 ];
+
+/// The client connections that were dropped silently.
+#[derive(Clone, Default)]
+pub(super) struct VanishedClients {
+    /// The node's address of each connection.
+    addresses: Vec<SocketAddr>,
+    /// The time by which their calls must have ended.
+    pub(super) excused_until: Duration,
+}
+
+impl VanishedClients {
+    pub(super) fn record(&mut self, address: SocketAddr, now: Duration) {
+        self.addresses.push(address);
+        self.excused_until = now + VANISHED_CLIENT_KEPT;
+    }
+
+    /// How many of these connections a node may keep for dormant sessions, which no open can preempt (C-LSN-4d, K-ATT-9).
+    fn kept_by(&self, node: &Node) -> u64 {
+        let regions = node.groups().map(|groups| groups.regions());
+        let mut directories = regions.iter().flatten().map(|(_, group)| group.state());
+        if !directories.any(|directory| directory.dormant_sessions().next().is_some()) {
+            return 0;
+        }
+        let address = node.address("client");
+        self.addresses.iter().filter(|to| **to == address).count() as u64
+    }
+}
 
 /// Polls `probe` until it succeeds. The check fails with its last error [`LIMIT`] after `excused_until`, or after its start if that
 /// is later.
@@ -191,12 +225,16 @@ async fn fill(
         .collect()
 }
 
-/// Checks that the nodes have no connections, calls or tunnels, and then that they relay only idle links. Connections of vanished
-/// clients may stay open until `excused_until`.
-pub(super) async fn check_idle(world: &World, nodes: &[Node], excused_until: Duration) {
-    let has_no_work = async || {
+/// Checks that the nodes have no connections, calls or tunnels, and then that they relay only idle links. Vanished clients
+/// extend the time limit.
+pub(super) async fn check_idle(world: &World, nodes: &[Node], vanished: &VanishedClients) {
+    let has_no_work = async |excuses_dormant: bool| {
         for node in nodes {
-            let values = gauges(node, IDLE_GAUGES).await?;
+            let mut values = gauges(node, IDLE_GAUGES).await?;
+            if excuses_dormant {
+                let [connections, ..] = &mut values;
+                *connections = connections.saturating_sub(vanished.kept_by(node));
+            }
             if let Some((name, value)) =
                 IDLE_GAUGES.iter().zip(values).find(|(_, value)| *value > 0)
             {
@@ -205,7 +243,13 @@ pub(super) async fn check_idle(world: &World, nodes: &[Node], excused_until: Dur
         }
         Ok(())
     };
-    eventually(world, "idle", excused_until, has_no_work).await;
+    let until = vanished.excused_until;
+    eventually(world, "idle", until, async || has_no_work(true).await).await;
+    // This limit ends before TCP's own of 15 minutes, so the end of the session must close the connection.
+    if !vanished.addresses.is_empty() {
+        let probe = async || has_no_work(false).await;
+        eventually(world, "idle", until + KEPT, probe).await;
+    }
 
     let relays_only_idle_links = async || {
         let mut relays = 0;
@@ -295,13 +339,48 @@ mod tests {
     fn remaining_call_is_rejected() {
         let failed = failed_check(async |world| {
             let (nodes, function) = serve(world).await;
-            check_idle(world, &nodes, Duration::ZERO).await;
+            check_idle(world, &nodes, &VanishedClients::default()).await;
             assert!(!world.has_failed());
             let connection = Client::new(&world.sim).connect(&nodes[0]).await;
             let mut call = connection.start(ECHO, &function.headers(&[]));
             call.exchange("ping").await.expect("an echo");
-            check_idle(world, &nodes, Duration::ZERO).await;
+            check_idle(world, &nodes, &VanishedClients::default()).await;
         });
         assert_eq!(failed.as_deref(), Some("idle"));
+    }
+
+    #[test]
+    fn dormant_session_excuses_only_a_vanished_client_and_only_until_it_ends() {
+        for (window, is_recorded, check) in [
+            ("2s", true, None),
+            ("2s", false, Some("idle")),
+            ("1h", true, Some("idle")),
+        ] {
+            let failed = failed_check(async |world| {
+                let network = world.sim.network();
+                let cluster = Cluster::start(&world.sim, &[("n1", "a")]).await;
+                let function = Function::create(&cluster, "load", &["--window", window]).await;
+                let sidecar = Sidecar::attach(&cluster, &function, "w1", "a", &[]).await;
+                let nodes = cluster.nodes();
+                let connection = Client::new(&world.sim).connect(&nodes[0]).await;
+                let mut call = connection.start(ECHO, &function.headers(&[]));
+                call.exchange("ping").await.expect("an echo");
+
+                let address = nodes[0].address("client");
+                for one in network.connections() {
+                    if one.to() == address {
+                        one.drop_silently();
+                    }
+                }
+                network.set_isolated(sidecar.worker.machine().ip(), true);
+                let mut vanished = VanishedClients::default();
+                vanished.record(address, world.now());
+                if !is_recorded {
+                    vanished.addresses.clear();
+                }
+                check_idle(world, &nodes, &vanished).await;
+            });
+            assert_eq!(failed.as_deref(), check, "{window}, {is_recorded}");
+        }
     }
 }

@@ -257,10 +257,10 @@ impl Run {
         }
 
         liveness::check_groups(world, "liveness", &self.nodes).await;
-        let excused_until = self.nemesis.borrow().vanished_clients_closed;
-        liveness::check_capacity(world, deployment, clients, excused_until).await;
+        let vanished = self.nemesis.borrow().vanished_clients.clone();
+        liveness::check_capacity(world, deployment, clients, vanished.excused_until).await;
         self.nemesis.borrow_mut().stop_stateless_sidecars();
-        liveness::check_idle(world, &self.nodes, excused_until).await;
+        liveness::check_idle(world, &self.nodes, &vanished).await;
         if world.random.percent(POOL_PERCENT) {
             Box::pin(pool::check(world, &self.cluster)).await;
         } else if world.random.percent(DETOURS_PERCENT) {
