@@ -276,6 +276,16 @@ fn o_div_1_upgrade_and_snapshots_raise_no_alarm() {
     });
 }
 
+/// Raises the sidecar's fences with 40 sessions, then kills the node and restores a backup without them.
+async fn roll_back_sessions(setup: &Setup, node: &Node, backup: &Backup) {
+    for _ in 0..40 {
+        node.admin(&["session", "end", &setup.open(node).await.id])
+            .await;
+    }
+    node.kill();
+    backup.restore(node);
+}
+
 /// A node accepts hellos before it has started the worker's directory. A slow disk prolongs that time.
 #[test]
 fn k_att_5_rollback_is_detected_while_the_node_starts() {
@@ -284,12 +294,7 @@ fn k_att_5_rollback_is_detected_while_the_node_starts() {
             let setup = Setup::start(&sim, &ONE_NODE, &["--slots", "1", "--wait", "2s"]).await;
             let node = &setup.cluster.node("n1");
             let backup = Backup::of(node);
-            for _ in 0..40 {
-                node.admin(&["session", "end", &setup.open(node).await.id])
-                    .await;
-            }
-            node.kill();
-            backup.restore(node);
+            roll_back_sessions(&setup, node, &backup).await;
             node.disk().slow(millis(100));
             sim.advance(downtime).await;
             node.start();
@@ -320,12 +325,7 @@ fn k_att_5_sidecar_starts_over_if_the_cluster_has_lost_its_bindings_or_its_gener
                 sim.advance(secs(10)).await;
                 setup.sidecar.attached(1).await;
             }
-            for _ in 0..40 {
-                node.admin(&["session", "end", &setup.open(node).await.id])
-                    .await;
-            }
-            node.kill();
-            backup.restore(node);
+            roll_back_sessions(&setup, node, &backup).await;
             node.start();
             let opens = async || {
                 setup
