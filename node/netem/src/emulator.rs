@@ -277,8 +277,9 @@ impl Emulator {
             _ = lost.wait_for(|lost| *lost) => {}
         }
         // Without the filter, this machine's kernel would go on acknowledging, and no TCP timeout could notice the fault.
+        // Recent kernels allow it only for root.
         for socket in [&near, &far] {
-            let _or_closed = platform::drop_packets(socket);
+            let _or_denied = platform::drop_packets(socket);
         }
         std::future::pending().await
     }

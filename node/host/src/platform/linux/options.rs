@@ -42,7 +42,8 @@ pub fn set_user_timeout(socket: &impl AsFd, timeout: Duration) -> io::Result<()>
     )?)
 }
 
-/// Makes the kernel drop every packet for this socket, without acknowledging it.
+/// Makes the kernel drop every packet for this socket, without acknowledging it. Since Linux's commit 5d39580f68e6, this
+/// needs CAP_NET_ADMIN.
 pub fn drop_packets(socket: &impl AsFd) -> io::Result<()> {
     SockRef::from(socket).attach_filter(&[DROP_ALL])
 }

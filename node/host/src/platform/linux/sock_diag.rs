@@ -288,8 +288,11 @@ mod tests {
                 (state().unacknowledged, state().window_closed_for),
                 (0, Duration::ZERO)
             );
-            if is_gone {
-                crate::platform::drop_packets(&client).unwrap();
+            if is_gone && let Err(error) = crate::platform::drop_packets(&client) {
+                assert_eq!(error.kind(), std::io::ErrorKind::PermissionDenied);
+                assert!(std::env::var_os("CI").is_none(), "CI needs root: {error}");
+                eprintln!("skipped: only root may drop a socket's packets on this kernel");
+                break;
             }
             server.set_nonblocking(true).unwrap();
             while server.write(&[0; 1 << 16]).is_ok() {}
