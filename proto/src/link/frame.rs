@@ -94,6 +94,16 @@ pub struct RoundTrip {
     pub smoothed: Duration,
 }
 
+impl RoundTrip {
+    /// The estimate from a single measurement.
+    pub fn of_sample(sample: Duration) -> Self {
+        Self {
+            min: sample,
+            smoothed: sample,
+        }
+    }
+}
+
 impl Frame {
     /// Appends the frame. A payload beyond [`CONTROL_MAX`] is truncated.
     pub fn encode(&self, out: &mut Vec<u8>) {

@@ -40,12 +40,8 @@ pub struct Liveness {
 impl Liveness {
     /// A link that was dialed at time zero, with a first estimate of its round trip.
     pub fn new(round_trip: Duration) -> Self {
-        let round_trip = round_trip.min(SAMPLE_MAX);
         Self {
-            round_trip: RoundTrip {
-                min: round_trip,
-                smoothed: round_trip,
-            },
+            round_trip: RoundTrip::of_sample(round_trip.min(SAMPLE_MAX)),
             received: Duration::ZERO,
             pings: 0,
             pinged: None,

@@ -68,13 +68,14 @@ impl Link {
         }
     }
 
-    /// The sidecar's end. `ahead` followed the response to its CONNECT, which took `round_trip`.
-    pub fn dialed(io: Box<dyn Io>, ahead: &[u8], round_trip: Duration) -> Self {
+    /// The sidecar's end. `ahead` followed the response to its CONNECT, and `round_trip` is the first estimate.
+    pub fn dialed(io: Box<dyn Io>, ahead: &[u8], round_trip: RoundTrip) -> Self {
         let mut link = Self {
             unparsed: ahead.into(),
             is_dialer: true,
-            ..Self::accepted(io, round_trip)
+            ..Self::accepted(io, round_trip.min)
         };
+        link.liveness.set_round_trip(round_trip);
         link.send(&Frame::RoundTrip(link.round_trip()));
         link
     }

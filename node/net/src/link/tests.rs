@@ -2,7 +2,7 @@
 //! offsets, on paused time.
 
 use super::*;
-use pontoon_proto::link::{Frame, WINDOW_INITIAL};
+use pontoon_proto::link::{Frame, RoundTrip, WINDOW_INITIAL};
 use proptest::prelude::*;
 use std::io;
 use std::time::Duration;
@@ -31,7 +31,7 @@ fn connect(cut: Cut, round_trip: Duration) -> (Link, Link) {
     crate::tasks::spawn(crate::tasks::Kind::Worker, "wire", wire(near, far, cut));
     (
         Link::accepted(Box::new(node), round_trip),
-        Link::dialed(Box::new(sidecar), &[], round_trip),
+        Link::dialed(Box::new(sidecar), &[], RoundTrip::of_sample(round_trip)),
     )
 }
 

@@ -118,6 +118,10 @@ fn uplinks(sim: &Sim) -> Vec<TcpConnection> {
     connections
 }
 
+fn is_connect(connection: &TcpConnection) -> bool {
+    connection.first_bytes()[0].starts_with("CONNECT ")
+}
+
 fn set_uplinks_down(sim: &Sim, sidecars: &[Sidecar], is_down: bool) {
     for sidecar in sidecars {
         sim.network()
@@ -264,6 +268,59 @@ fn k_con_8_stream_survives_the_silent_loss_of_its_own_link() {
         let (pause, _) = echo.run(secs(1)).await;
 
         assert!(secs(1) < pause && pause < secs(5), "{pause:?}");
+    });
+}
+
+#[test]
+fn k_con_8_outage_during_a_resume_does_not_delay_the_next_resume() {
+    run(async |sim| {
+        let (f, function, sidecar) = single_worker(&sim, Worker::start).await;
+        let mut echo = Echo::open(&f, &f.nodes[0], &function, Protocol::Grpc).await;
+        let network = sim.network().clone();
+        let machine = sidecar.worker.machine().ip();
+        let is_first = AtomicBool::new(true);
+        sim.network().observe_connections(move |connection| {
+            if is_connect(&connection) && is_first.swap(false, Ordering::Relaxed) {
+                network.set_isolated(machine, true);
+            }
+        });
+        let resumed = || sidecar.metric("pontoon_sidecar_tunnels_resumed_total");
+        f.tunnel(&sidecar, "").reset();
+        // TCP retransmits the CONNECT of the resume after 1.4 s.
+        sim.advance(millis(1_380)).await;
+        sim.network().set_isolated(machine, false);
+        assert_eq!(resumed().await, 0.0);
+        sim.advance(millis(100)).await;
+        assert_eq!(resumed().await, 1.0);
+
+        let links = f.connects(&sidecar);
+        links.iter().for_each(TcpConnection::drop_silently);
+        let (pause, _) = echo.run(secs(1)).await;
+
+        assert!(secs(1) < pause && pause < secs(3), "{pause:?}");
+    });
+}
+
+#[test]
+fn k_con_8_stream_survives_a_late_resume_with_slow_responses() {
+    run(async |sim| {
+        let (f, function, sidecar) = single_worker(&sim, Worker::start).await;
+        let mut echo = Echo::open(&f, &f.nodes[0], &function, Protocol::Grpc).await;
+        let start = clock::now();
+        // The handshakes stay fast, as with a proxy near the sidecar.
+        sim.network().observe_connections(move |connection| {
+            if is_connect(&connection) && start.elapsed() < secs(4) {
+                connection.drop_silently();
+            } else if is_connect(&connection) {
+                connection.set_delay(millis(1_100));
+            }
+        });
+
+        f.tunnel(&sidecar, "").reset();
+        let (pause, _) = echo.run(secs(1)).await;
+
+        // A node that has been silent for 6 s counts as lost.
+        assert!(pause > secs(6), "{pause:?}");
     });
 }
 

@@ -36,13 +36,9 @@ pub(super) async fn keep(
         }
         FirstLink::Unconfirmed(address) => {
             driver.suspend();
-            let smoothed = incarnation.round_trip();
             (
                 address,
-                RoundTrip {
-                    min: smoothed,
-                    smoothed,
-                },
+                RoundTrip::of_sample(incarnation.round_trip()),
                 None,
             )
         }
@@ -130,7 +126,7 @@ pub(super) async fn keep(
             incarnation,
             order: order.for_resume(secret, urls),
             current: address.clone(),
-            round_trip: round_trip.smoothed,
+            round_trip,
             reason,
         };
         redial = Some(dial.run().boxed());

@@ -31,7 +31,7 @@ use pontoon_proto::backoff::Backoff;
 use pontoon_proto::connect::WorkerProtocol;
 use pontoon_proto::connect::printable;
 use pontoon_proto::id::{RequestId, WorkerId};
-use pontoon_proto::link::Frame;
+use pontoon_proto::link::{Frame, RoundTrip};
 use pontoon_proto::ticket::Ticket;
 use pontoon_proto::worker::OpenTunnel;
 use splice::NodeStream;
@@ -131,8 +131,8 @@ pub(crate) struct NodeConnection {
     /// The bytes that followed the response.
     pub(crate) read_ahead: BytesMut,
     address: String,
-    /// The time that the response took.
-    round_trip: Duration,
+    /// The first estimate: the duration of the CONNECT.
+    round_trip: RoundTrip,
     instance: Option<u64>,
 }
 
@@ -617,7 +617,7 @@ async fn exchange(
         stream,
         read_ahead: read[length..].into(),
         address: url.to_owned(),
-        round_trip: sent.elapsed(),
+        round_trip: RoundTrip::of_sample(sent.elapsed()),
         instance: order.instance,
     })
 }
