@@ -5,6 +5,8 @@ use super::*;
 use pontoon_proto::link::{Frame, RoundTrip, WINDOW_INITIAL};
 use proptest::prelude::*;
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::{sleep, timeout};
@@ -57,16 +59,25 @@ async fn keep_node(mut driver: Driver) {
 
 /// Drives the sidecar's end, and resumes it on a new link after each failure.
 async fn keep_sidecar(mut driver: Driver, node: Handle, mut cuts: impl Iterator<Item = Cut>) {
+    let is_over = Arc::new(AtomicBool::new(false));
     loop {
         match driver.event().await {
             Event::Closed(_) => return,
+            // The node's last frame was lost. A real node rejects the CONNECT of the resume.
+            Event::Down if is_over.load(Ordering::Relaxed) => {
+                driver.fail(&io::ErrorKind::ConnectionReset.into())
+            }
             Event::Down => {
                 let (mut theirs, ours) = connect(cuts.next().unwrap_or(NO_CUT), FAR);
                 driver.resume_on(ours);
                 let node = node.clone();
+                let is_over = Arc::clone(&is_over);
                 crate::tasks::spawn(crate::tasks::Kind::Worker, "accept", async move {
-                    if let Ok(Frame::Resume(resume)) = theirs.next().await {
-                        let _or_over = node.accept(theirs, &resume);
+                    if let Ok(Frame::Resume(resume)) = theirs.next().await
+                        && let Err(error) = node.accept(theirs, &resume)
+                        && error.kind() == io::ErrorKind::NotConnected
+                    {
+                        is_over.store(true, Ordering::Relaxed);
                     }
                 });
             }
@@ -205,6 +216,36 @@ let response = pattern(lengths[1], 77);
         ));
         prop_assert!(received == response, "the response differs");
         prop_assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
+    }
+}
+
+/// Random cuts rarely fall within the last frames.
+#[test]
+fn k_con_8_short_exchange_survives_a_cut_at_every_offset() {
+    let request = pattern(30, 1);
+    let response = pattern(40, 77);
+    for offset in 0..200 {
+        for (up, down) in [(offset, u64::MAX), (u64::MAX, offset)] {
+            for is_silent in [false, true] {
+                let cut = Cut {
+                    up,
+                    down,
+                    is_silent,
+                };
+                let (at_node, at_sidecar) = paused(run(
+                    &[cut],
+                    async |stream| {
+                        let received = exchange(stream, &request, 20).await;
+                        // The run continues while the tunnel closes.
+                        sleep(Duration::from_secs(10)).await;
+                        received
+                    },
+                    |stream| exchange(stream, &response, 20),
+                ));
+                assert_eq!(at_node.ok().as_ref(), Some(&response), "{cut:?}");
+                assert_eq!(at_sidecar.ok().as_ref(), Some(&request), "{cut:?}");
+            }
+        }
     }
 }
 
