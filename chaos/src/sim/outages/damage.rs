@@ -1,8 +1,8 @@
 //! Damages the end of one node's catalog log. The files must be kept, and the earlier keys must work again: from the other nodes, or
 //! after the recovery that the sole voter asks for (O-DMG-1). Sessions must open again after the operating guide's last step.
 
+use super::is_sole_voter;
 use crate::sim::probe::{Probe, RECOVERED_WITHIN};
-use pontoon_raft::group::Status;
 use pontoon_raft::store::memory::Held;
 use pontoon_sim::secs;
 use std::collections::BTreeSet;
@@ -93,8 +93,4 @@ pub(super) async fn check(probe: &Probe<'_>) {
     }
     probe.expect_recovery().await;
     probe.expect_no_divergence();
-}
-
-fn is_sole_voter(status: &Status) -> bool {
-    status.votes && status.voters.len() == 1
 }

@@ -10,6 +10,7 @@ use super::findings;
 use super::probe::Probe;
 use super::random::Random;
 use super::world::World;
+use pontoon_raft::group::Status;
 use pontoon_sim::{Cluster, Function, Node};
 
 /// The share of the ordinary seeds that run this scenario instead.
@@ -57,6 +58,10 @@ pub(super) async fn check(world: &World) {
     if !world.has_failed() && !has_old_copy && probe.random.percent(FINDINGS_PERCENT) {
         Box::pin(findings::check(&probe)).await;
     }
+}
+
+fn is_sole_voter(status: &Status) -> bool {
+    status.votes && status.voters.len() == 1
 }
 
 impl Probe<'_> {

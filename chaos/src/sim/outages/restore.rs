@@ -1,6 +1,7 @@
 //! Restores all nodes from copies of their disks, which may have different ages, while the sidecars keep running. The replicas must
 //! then be equal, or health must name those that differ (O-DIV-1). If the copies have one age, sessions must open soon (K-ATT-5).
 
+use super::is_sole_voter;
 use crate::sim::probe::Probe;
 use pontoon_raft::group::Group;
 use pontoon_raft::machine::Machine;
@@ -173,8 +174,20 @@ async fn repair(probe: &Probe<'_>) {
                 return probe.world.fail("repair", error);
             }
         }
+        let has_only_vote = node
+            .groups()
+            .is_some_and(|groups| is_sole_voter(&groups.catalog().status()));
         node.kill();
         node.wipe();
+        if has_only_vote {
+            let other = probe.nodes.iter().find(|other| other.name != node.name);
+            let other = other.expect("a node that it differs from");
+            other.stop().await;
+            if let Err(error) = other.recover_catalog().await {
+                return probe.world.fail("repair", error);
+            }
+            other.start();
+        }
         node.start();
         probe.world.sim.advance(secs(20)).await;
         probe.recover_region_if_advised(&node.region).await;

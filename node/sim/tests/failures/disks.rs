@@ -216,6 +216,51 @@ fn o_div_1_replica_that_differs_is_reported_and_repaired_as_the_guide_says() {
 }
 
 #[test]
+fn o_div_1_only_voter_of_the_catalog_is_repaired_as_the_guide_says() {
+    run(async |sim| {
+        let cluster = Cluster::start(&sim, &[("n1", "eu"), ("n2", "us")]).await;
+        let setup = Setup::attach(&cluster, "us", &["--slots", "16"]).await;
+        let [first, second] = &["n1", "n2"].map(|name| cluster.node(name));
+        let call = async |node, key| setup.client.sum(node, key, &[]).await.code;
+        let older = Backup::of(second);
+        // These sessions remain only in the first node's replica of the second region.
+        for _ in 0..3 {
+            assert_eq!(call(second, &setup.function).await, Code::Ok);
+        }
+        sim.advance(secs(2)).await;
+        let kept = create_key(first, &setup.function).await;
+        let revoked = create_key(first, &setup.function).await;
+        first.admin(&["key", "revoke", &revoked.key_id]).await;
+        first.kill();
+        second.kill();
+        older.restore(second);
+        second.start();
+        first.start();
+        let finding = "its replica of group us differs from that of node n2";
+        await_bad_health(&sim, second, finding).await;
+
+        first.stop().await;
+        first.wipe();
+        second.stop().await;
+        second.recover_catalog().await.expect("a recovery");
+        second.start();
+        first.start();
+        sim.advance(secs(20)).await;
+        await_bad_health(&sim, second, "group eu has no quorum").await;
+        second
+            .admin(&["region", "recover", "eu", "--seed", "n2", "--accept-loss"])
+            .await;
+
+        cluster.settle().await;
+        setup.sidecar.attached(1).await;
+        for node in [first, second] {
+            assert_eq!(call(node, &kept).await, Code::Ok);
+            assert_eq!(call(node, &revoked).await, Code::Unauthenticated);
+        }
+    });
+}
+
+#[test]
 fn o_div_1_majority_elects_its_own_leader_if_a_newer_copy_contradicts_it() {
     run(async |sim| {
         let setup = Setup::start(&sim, &Cluster::ONE_REGION, &["--stateless"]).await;
