@@ -32,8 +32,29 @@ enum Fault {
 /// Runs [`check`] on the cluster that a scenario leaves behind, if the seed is due for it.
 pub(super) async fn check_if_due(world: &World, cluster: &Cluster) {
     if world.seed % SEED_INTERVAL == FIRST_SEED && !world.has_failed() {
+        replace_removed_nodes(cluster).await;
         let probe = Probe::attach(world, world.random.fork(), cluster.clone()).await;
         Box::pin(check(&probe)).await;
+    }
+}
+
+/// Gives an empty data directory to each node that the scenario has removed from the catalog, and that has not exited yet.
+async fn replace_removed_nodes(cluster: &Cluster) {
+    for node in cluster.running() {
+        let is_removed = node.groups().is_some_and(|groups| {
+            let catalog = groups.catalog().state();
+            let identity = groups.identity().assigned();
+            let is_own = |at, epoch| identity == Some((at, epoch));
+            catalog
+                .nodes()
+                .any(|known| is_own(known.at.node, known.data_epoch))
+                && catalog.node_by_name(&node.name).is_none()
+        });
+        if is_removed {
+            node.kill();
+            node.wipe();
+            cluster.start_all().await;
+        }
     }
 }
 
