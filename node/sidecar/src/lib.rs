@@ -274,14 +274,13 @@ async fn run_incarnations(
         if !matches!(origin, Origin::Takeover(_)) {
             counters.incarnations.add();
         }
-        // The worker can't outlive the sidecar if it is its child process, or with `--recycle`.
-        let outlives = settings.command.is_empty() && !settings.recycle;
+        let fingerprint = probe.found().identity.fingerprint();
         let incarnation = Arc::new(WorkerIncarnation::new(
             Arc::clone(settings),
             Arc::clone(counters),
             status,
             probe.found().clone(),
-            probe.found().identity.fingerprint().filter(|_| outlives),
+            fingerprint.filter(|_| settings.sends_fingerprint),
             origin,
         ));
         let attachment = Attachment::new(selector, attached.clone(), was_attached);

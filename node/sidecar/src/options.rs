@@ -240,6 +240,8 @@ pub struct Settings {
     pub nodes: Vec<String>,
     /// The filesystem directory in which the list of discovered nodes is saved.
     pub state_directory: Option<PathBuf>,
+    /// Whether the sidecar tells nodes its worker's fingerprint, so that a successor can take over (K-ATT-8).
+    pub sends_fingerprint: bool,
     /// The worker's home region.
     pub region: String,
     /// The version that the key must be for; `None` for any.
@@ -398,6 +400,8 @@ impl Options {
             transport: Arc::new(transport),
             nodes,
             state_directory: state_directory(),
+            // The worker can't outlive the sidecar if it is its child process, or with `--recycle`.
+            sends_fingerprint: self.command.is_empty() && !self.recycle,
             region,
             version,
             slots: if self.recycle {

@@ -42,6 +42,8 @@ impl Fleet {
         options.ca_file = None;
         let mut settings = options.settings().map_err(|stop| Error(stop.text))?;
         settings.state_directory = None;
+        // All share one worker process, so a node would make each wait 6 s for a possible predecessor.
+        settings.sends_fingerprint = false;
         let drain = self.drain.listener();
         if let Some(runtime) = &self.runtime {
             runtime.spawn(async move {

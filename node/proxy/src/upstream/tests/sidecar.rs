@@ -144,6 +144,7 @@ pub(super) fn settings(worker: &Worker, nodes: &[&Node]) -> Settings {
         spares: Some(0),
         canary: None,
         state_directory: None,
+        sends_fingerprint: true,
         name: "echo".to_owned(),
         check: Check::Grpc(String::new()),
         health_port: None,
