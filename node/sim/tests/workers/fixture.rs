@@ -99,9 +99,7 @@ impl Fixture {
     pub fn connects(&self, sidecar: &Sidecar) -> Vec<TcpConnection> {
         let name = format!("{}-sidecar", sidecar.worker.name);
         let mut connections = self.sim.network().connections();
-        connections.retain(|one| {
-            one.client() == name && one.is_healthy() && one.first_bytes()[0].starts_with("CONNECT ")
-        });
+        connections.retain(|one| one.client() == name && one.is_healthy() && is_connect(one));
         connections
     }
 
@@ -211,4 +209,9 @@ pub async fn slots_used(sidecar: &Sidecar) -> u64 {
 #[track_caller]
 pub fn text(value: &Value) -> String {
     value.as_str().expect("a string").to_owned()
+}
+
+/// Whether the connection began with a CONNECT request.
+pub fn is_connect(connection: &TcpConnection) -> bool {
+    connection.first_bytes()[0].starts_with("CONNECT ")
 }

@@ -2,7 +2,9 @@
 //! are reset if the outage exceeds the grace period (K-CON-8).
 
 use crate::workers::echo::{Echo, Protocol};
-use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, RELAYS_ACTIVE, worker_ports};
+use crate::workers::fixture::{
+    Fixture, ONE_NODE, PROMPTLY, RELAYS_ACTIVE, is_connect, worker_ports,
+};
 use crate::workers::load_balancer::LoadBalancer;
 use futures::future::join_all;
 use pontoon_net::clock;
@@ -116,10 +118,6 @@ fn uplinks(sim: &Sim) -> Vec<TcpConnection> {
     let mut connections = sim.network().connections();
     connections.retain(|one| one.client().ends_with("-sidecar") && !one.to().ip().is_loopback());
     connections
-}
-
-fn is_connect(connection: &TcpConnection) -> bool {
-    connection.first_bytes()[0].starts_with("CONNECT ")
 }
 
 fn set_uplinks_down(sim: &Sim, sidecars: &[Sidecar], is_down: bool) {
