@@ -221,8 +221,10 @@ fn of_group(group: &pb::Group, nodes: &[pb::Node], is_broken: bool) -> Option<Fi
             "an election takes about a second; check again",
         ));
     }
-    let is_tolerant =
-        is_broken || group.voters.len() < TOLERANT_VOTERS_MIN || group.failure_tolerance >= 1;
+    // While a voter is replaced, two remain, and the third is a learner.
+    let is_replacing = group.voters.len() == 2 && !group.learners.is_empty();
+    let needs_tolerance = is_replacing || group.voters.len() >= TOLERANT_VOTERS_MIN;
+    let is_tolerant = is_broken || !needs_tolerance || group.failure_tolerance >= 1;
     (!is_tolerant).then(|| {
         Finding::problem(
             Kind::Tolerance,

@@ -55,7 +55,7 @@ fn whats(seen: &ClusterView, without: Option<&str>) -> Vec<String> {
 }
 
 #[test]
-fn fault_tolerance_is_required_only_from_three_voters() {
+fn fault_tolerance_is_required_of_three_voters_but_not_of_one() {
     let mut seen = ClusterView {
         nodes: vec![node("a", true, "member"), node("b", true, "removed")],
         groups: vec![group(3, 1), group(1, 0)],
@@ -69,6 +69,21 @@ fn fault_tolerance_is_required_only_from_three_voters() {
     );
     seen.groups = vec![group(3, -1)];
     assert_eq!(whats(&seen, None), ["group us-east has no quorum"]);
+}
+
+#[test]
+fn a_group_is_unhealthy_until_a_replaced_voter_has_its_vote() {
+    let mut replacing = group(2, 0);
+    replacing.learners.push("c".to_owned());
+    let seen = ClusterView {
+        nodes: Vec::from(["a", "b", "c"].map(|name| node(name, true, "member"))),
+        groups: vec![replacing],
+        ..ClusterView::default()
+    };
+    assert_eq!(
+        whats(&seen, None),
+        ["group us-east has no fault tolerance left"]
+    );
 }
 
 #[test]
