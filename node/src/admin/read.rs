@@ -11,6 +11,7 @@ use pontoon_raft::catalog::command::{Node, Region};
 use pontoon_raft::directory::{Directory, Session};
 use pontoon_raft::group::Group;
 use pontoon_raft::machine::Machine;
+use pontoon_raft::tolerance;
 use std::collections::BTreeSet;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -171,6 +172,7 @@ impl Context {
             snapshot: status.snapshot,
             connected: group.connected(),
             failure_tolerance: self.peers.failure_tolerance(group),
+            desired_voter_count: tolerance::desired_voter_count(group.id(), &catalog) as u32,
             state_hash: String::new(),
             pace: view::timing_profile(group.profile()).into(),
             failed: status.failed.unwrap_or_default(),

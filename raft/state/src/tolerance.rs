@@ -1,4 +1,4 @@
-//! Predicts the fault tolerance of groups: after a node's removal, and if a region is lost.
+//! Predicts the fault tolerance of groups: once their voters are in place, after a node's removal, and if a region is lost.
 
 use crate::catalog::Catalog;
 use crate::catalog::command::Region;
@@ -20,13 +20,7 @@ pub struct RemovalImpact {
 
 /// The outlook of each group in which the node is placed as a voter, or would be if it were alive.
 pub fn without(node: NodeId, catalog: &Catalog) -> Vec<RemovalImpact> {
-    let places: Vec<NodeLocation> = catalog
-        .members()
-        .map(|node| NodeLocation {
-            node: node.at.node,
-            region: node.region,
-        })
-        .collect();
+    let places = locations(catalog);
     let mut left = places.clone();
     left.retain(|place| place.node != node);
     let dead = catalog.dead();
@@ -55,6 +49,17 @@ pub fn without(node: NodeId, catalog: &Catalog) -> Vec<RemovalImpact> {
     outlooks
 }
 
+/// The number of voters that a group should have with the present nodes; 0 if its region was removed.
+pub fn desired_voter_count(group: GroupId, catalog: &Catalog) -> usize {
+    let Some(target) = placement::target(group, catalog) else {
+        return 0;
+    };
+    let places = locations(catalog);
+    let dead = catalog.dead();
+    let placed = placement::desired(target.home, target.survive, &places, &dead, &target.nearest);
+    placed.voters.len()
+}
+
 /// Whether a region's group should tolerate the loss of a region, but can't, because fewer than three have nodes. False in a
 /// cluster with one region.
 pub fn lacks_regions(region: &Region, catalog: &Catalog) -> bool {
@@ -63,6 +68,17 @@ pub fn lacks_regions(region: &Region, catalog: &Catalog) -> bool {
         && !region.is_removed
         && catalog.regions().count() > 1
         && with_nodes.len() < 3
+}
+
+/// The nodes that have not been removed.
+fn locations(catalog: &Catalog) -> Vec<NodeLocation> {
+    catalog
+        .members()
+        .map(|node| NodeLocation {
+            node: node.at.node,
+            region: node.region,
+        })
+        .collect()
 }
 
 /// Number of failures that this voter set tolerates.

@@ -221,16 +221,21 @@ fn of_group(group: &pb::Group, nodes: &[pb::Node], is_broken: bool) -> Option<Fi
             "an election takes about a second; check again",
         ));
     }
-    // While a voter is replaced, two remain, and the third is a learner.
-    let is_replacing = group.voters.len() == 2 && !group.learners.is_empty();
-    let needs_tolerance = is_replacing || group.voters.len() >= TOLERANT_VOTERS_MIN;
+    // A group has too few voters for a moment while it grows, or while one is replaced.
+    let voters = group.voters.len();
+    let needs_tolerance = voters.max(group.desired_voter_count as usize) >= TOLERANT_VOTERS_MIN;
     let is_tolerant = is_broken || !needs_tolerance || group.failure_tolerance >= 1;
+    let cure = if voters < TOLERANT_VOTERS_MIN {
+        "check again: a running node becomes a voter within seconds, unless the autopilot is paused"
+    } else {
+        "start the missing nodes, or add one; a new node needs a few seconds to become a voter"
+    };
     (!is_tolerant).then(|| {
         Finding::problem(
             Kind::Tolerance,
             name,
             format!("group {name} has no fault tolerance left"),
-            "start the missing nodes, or add one; a new node needs a few seconds to become a voter",
+            cure,
         )
     })
 }

@@ -72,18 +72,21 @@ fn fault_tolerance_is_required_of_three_voters_but_not_of_one() {
 }
 
 #[test]
-fn a_group_is_unhealthy_until_a_replaced_voter_has_its_vote() {
-    let mut replacing = group(2, 0);
-    replacing.learners.push("c".to_owned());
-    let seen = ClusterView {
-        nodes: Vec::from(["a", "b", "c"].map(|name| node(name, true, "member"))),
-        groups: vec![replacing],
-        ..ClusterView::default()
-    };
-    assert_eq!(
-        whats(&seen, None),
-        ["group us-east has no fault tolerance left"]
-    );
+fn o_wrn_3i_fault_tolerance_is_required_if_three_voters_are_desired() {
+    // Nodes of earlier releases report 0 desired voters.
+    for (voters, desired_voter_count, problems) in
+        [(1, 3, 1), (2, 3, 1), (3, 1, 1), (2, 1, 0), (2, 0, 0)]
+    {
+        let seen = ClusterView {
+            groups: vec![pb::Group {
+                desired_voter_count,
+                ..group(voters, 0)
+            }],
+            ..ClusterView::default()
+        };
+        let expected = vec!["group us-east has no fault tolerance left"; problems];
+        assert_eq!(whats(&seen, None), expected, "{:?}", seen.groups);
+    }
 }
 
 #[test]

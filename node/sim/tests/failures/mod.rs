@@ -21,6 +21,7 @@ mod pauses;
 mod quorum_loss;
 mod rebalancing;
 mod region_loss;
+mod repairs;
 mod reservations;
 mod restore;
 mod second_cluster;
