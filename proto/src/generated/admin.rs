@@ -492,8 +492,8 @@ pub struct Group {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// The number of voters that the cluster's nodes and the group's settings call for. The autopilot moves `voters`
-    /// towards it. 0 if the responding node runs 0.7.0 or an earlier release.
+    /// The number of voters that the group should have if all nodes run. 0 if no node can vote in it, or if the
+    /// responding node runs 0.7.0 or an earlier release.
     #[prost(uint32, tag = "19")]
     pub desired_voter_count: u32,
 }

@@ -49,13 +49,14 @@ pub fn without(node: NodeId, catalog: &Catalog) -> Vec<RemovalImpact> {
     outlooks
 }
 
-/// The number of voters that a group should have with the present nodes; 0 if its region was removed.
+/// The number of voters that a group should have if all nodes run; 0 if its region was removed. Dead nodes count, because the
+/// autopilot doesn't shrink a group for them.
 pub fn desired_voter_count(group: GroupId, catalog: &Catalog) -> usize {
     let Some(target) = placement::target(group, catalog) else {
         return 0;
     };
     let places = locations(catalog);
-    let dead = catalog.dead();
+    let dead = BTreeSet::new();
     let placed = placement::desired(target.home, target.survive, &places, &dead, &target.nearest);
     placed.voters.len()
 }

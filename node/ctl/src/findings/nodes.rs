@@ -226,7 +226,7 @@ fn of_group(group: &pb::Group, nodes: &[pb::Node], is_broken: bool) -> Option<Fi
     let needs_tolerance = voters.max(group.desired_voter_count as usize) >= TOLERANT_VOTERS_MIN;
     let is_tolerant = is_broken || !needs_tolerance || group.failure_tolerance >= 1;
     let cure = if voters < TOLERANT_VOTERS_MIN {
-        "check again: a running node becomes a voter within seconds, unless the autopilot is paused"
+        "start any missing nodes, and check again; if a running node gets no vote within a minute, check its log and the leader's"
     } else {
         "start the missing nodes, or add one; a new node needs a few seconds to become a voter"
     };

@@ -5,17 +5,21 @@
 use crate::failures::groups::{self, Groups};
 use pontoon_sim::{Cluster, Node, Sim, millis, run, secs};
 
-/// Runs a scenario in one region and in three, once for each node as the one that is asked for the health.
-fn for_each_layout_and_node(scenario: impl AsyncFn(&Sim, &[(&str, &str)], &str)) {
+/// Runs a scenario in one region and in three, once for each node as the one that is asked for the health. The scenario returns
+/// whether health has waited for a vote, which must be true in at least one run.
+fn for_each_layout_and_node(scenario: impl AsyncFn(&Sim, &[(&str, &str)], &str) -> bool) {
+    let mut has_waited = false;
     for members in [Cluster::ONE_REGION, Cluster::THREE_REGIONS] {
         for (asked, _) in members {
-            run(async |sim| scenario(&sim, &members, asked).await);
+            run(async |sim| has_waited |= scenario(&sim, &members, asked).await);
         }
     }
+    assert!(has_waited, "no run saw a group with too few voters");
 }
 
 /// Waits until all nodes are ready and health passes at `asked`. Then kills `victim`, and asserts that every group keeps a quorum.
-async fn lose_node_once_healthy(cluster: &Cluster, asked: &Node, victim: &Node) {
+/// Returns whether health has reported a group with too few voters.
+async fn lose_node_once_healthy(cluster: &Cluster, asked: &Node, victim: &Node) -> bool {
     let sim = cluster.sim();
     let deadline = sim.elapsed() + secs(60);
     // The voters change within half a second, so this polls more often than `Sim::retry`.
@@ -28,7 +32,9 @@ async fn lose_node_once_healthy(cluster: &Cluster, asked: &Node, victim: &Node) 
             poll(&format!("{} is ready", node.name)).await;
         }
     }
+    let mut has_waited = false;
     while let Err(error) = asked.command(&["cluster", "health"]).await {
+        has_waited |= error.output.contains("if a running node gets no vote");
         poll(&error.output).await;
     }
 
@@ -38,6 +44,7 @@ async fn lose_node_once_healthy(cluster: &Cluster, asked: &Node, victim: &Node) 
     let what = format!("every group has a quorum after {} passed", asked.name);
     let has_quorums = |all: &Groups| all.values().all(|group| group.connected);
     groups::until(cluster, &cluster.running()[0], &what, has_quorums).await;
+    has_waited
 }
 
 #[test]
@@ -52,7 +59,7 @@ fn o_wrn_3i_health_waits_for_the_vote_of_a_replaced_node() {
         // If the new replica is slow to catch up, the autopilot removes the lost voter first, which leaves two.
         replaced.disk().slow(millis(300));
         replaced.start();
-        lose_node_once_healthy(&cluster, &cluster.node(asked), &nodes[0]).await;
+        lose_node_once_healthy(&cluster, &cluster.node(asked), &nodes[0]).await
     });
 }
 
@@ -63,7 +70,7 @@ fn o_wrn_3i_health_waits_for_the_votes_of_added_nodes() {
         for (name, region) in &members[1..] {
             cluster.add(name, region).start();
         }
-        lose_node_once_healthy(&cluster, &cluster.node(asked), &cluster.nodes()[0]).await;
+        lose_node_once_healthy(&cluster, &cluster.node(asked), &cluster.nodes()[0]).await
     });
 }
 
@@ -91,6 +98,6 @@ fn o_wrn_3i_health_waits_for_the_votes_after_a_recovery() {
             sim.retry(secs(60), "the region is recovered", attempt)
                 .await;
         }
-        lose_node_once_healthy(&cluster, &cluster.node(asked), survivor).await;
+        lose_node_once_healthy(&cluster, &cluster.node(asked), survivor).await
     });
 }

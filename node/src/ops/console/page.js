@@ -165,10 +165,10 @@ function findings(list, rows) {
   }));
 }
 
-/** A group of fewer than three voters tolerates no failure by design. */
-function lossesLeft({ failure_tolerance: left, voters, connected_at }) {
+/** A group that should have fewer than three voters tolerates no failure by design. */
+function lossesLeft({ failure_tolerance: left, voters, desired_voter_count, connected_at }) {
   if (left < 0) return [connected_at.length ? "out of reach" : "no quorum", , "bad"];
-  return [left, , left || voters.length < 3 ? "" : "warn"];
+  return [left, , left || Math.max(voters.length, desired_voter_count) < 3 ? "" : "warn"];
 }
 
 /** What a cluster without workers needs next. */

@@ -110,6 +110,19 @@ fn a_dead_node_lowers_the_fault_tolerance_of_every_group() {
 }
 
 #[test]
+fn a_dead_node_does_not_lower_the_desired_voter_count() {
+    let mut world = founded();
+    let count = |world: &World, group| tolerance::desired_voter_count(group, &world.state);
+    let groups = [GroupId::Catalog, GroupId::Region(RegionId(3))];
+    assert_eq!(groups.map(|group| count(&world, group)), [3, 3]);
+    let node = NodeId(3);
+    let dead = world.say(Command::MarkNode { node, dead: true });
+    assert_eq!(dead, Reply::Done);
+    assert_eq!(groups.map(|group| count(&world, group)), [3, 3]);
+    assert_eq!(count(&world, GroupId::Region(RegionId(9))), 0);
+}
+
+#[test]
 fn numbers_of_initial_members_are_reserved_before_they_join() {
     let mut world = World::new();
     assert_eq!(say(&mut world, "early", "r1", 40, None), admitted(4, 1));
