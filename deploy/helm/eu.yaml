@@ -332,7 +332,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.name
-        image: pontoon:0.8.0
+        image: pontoon:0.9.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -436,7 +436,7 @@ spec:
               fieldPath: metadata.name
         - name: PONTOON_ENDPOINT
           value: /etc/pontoon/config/$(NODE).toml
-        image: pontoon:0.8.0
+        image: pontoon:0.9.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6

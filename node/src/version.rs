@@ -6,7 +6,7 @@ pub(crate) fn commit() -> Option<&'static str> {
     option_env!("PONTOON_COMMIT").filter(|commit| !commit.is_empty())
 }
 
-/// `0.8.0 (1a2b3c4)`, or only the version.
+/// `0.9.0 (1a2b3c4)`, or only the version.
 pub(crate) fn text() -> &'static str {
     static TEXT: LazyLock<String> = LazyLock::new(|| {
         let version = env!("CARGO_PKG_VERSION");
