@@ -273,6 +273,36 @@ class IdentifiedSession(Feature):
         assert self.cluster.add(2, 1, function=self.function, request_id=self.session).total == 3
 
 
+class DormantSession(Feature):
+    """A session stays dormant during the upgrade, and has its state when its worker returns (K-ATT-9)."""
+
+    since = 12
+
+    def create(self) -> None:
+        cluster = self.cluster
+        tenant = cluster.info["tenant"]
+        self.function = cluster.admin("function", "create", "nap", "--tenant", tenant)["id"]
+        version = cluster.admin("version", "create", "--function", self.function, "--grace", "5s")["id"]
+        self.key = cluster.admin("key", "create", "--kind", "worker", "--tenant", tenant, "--version", version)["secret"]
+        sidecar = cluster.attach(self.key)
+        self.session = cluster.add(0, 20, function=self.function).request_id
+        sidecar.kill()
+        wait_until("the session is dormant", lambda: self.state(0) == "dormant")
+
+    def state(self, region: int) -> str:
+        state: str = self.cluster.admin("session", "show", self.session, region=region)["state"]
+        return state
+
+    def after_node(self, region: int) -> None:
+        assert (state := self.state(region)) == "dormant", f"the dormant session is {state}"
+
+    def after_upgrade(self) -> None:
+        self.cluster.attach(self.key)
+        # An earlier call would end the session.
+        wait_until("the worker has returned", lambda: self.state(0) != "dormant")
+        assert self.cluster.add(1, 1, function=self.function, request_id=self.session).total == 21, "the dormant session lost its state"
+
+
 class Export(Feature):
     """Trusts, a suspended tenant, and an export of the whole catalog."""
 
@@ -310,4 +340,4 @@ class Lists(Feature):
 
 
 # `Export` and `Lists` come last, because they record what the others have created.
-FEATURES = [Guest, Sessions, Stateless, NamedSession, PoolSettings, Connect, Usage, InferenceKey, IdentifiedSession, Export, Lists]
+FEATURES = [Guest, Sessions, Stateless, NamedSession, PoolSettings, Connect, Usage, InferenceKey, IdentifiedSession, DormantSession, Export, Lists]

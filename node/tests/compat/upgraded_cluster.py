@@ -99,12 +99,12 @@ class Cluster(ExitStack):
         environment = {**os.environ, "PONTOON_ENDPOINT": "http://" + self.node(region)["admin"], "PONTOON_TOKEN": self.info["admin_token"]}
         return json.loads(run(binary or self.old, *args, "-o", "json", env=environment).strip() or "null")
 
-    def attach(self, key: str) -> None:
+    def attach(self, key: str) -> "subprocess.Popen[bytes]":
         """Starts a sidecar of the release in front of the first demo worker."""
         nodes = ",".join(self.node(region)["worker"] for region in REGIONS)
         first = self.info["regions"][0]
         options = ["--worker", first["sidecars"][0]["worker"], "--nodes", nodes, "--region", first["name"], "--exit-with-stdin"]
-        self.spawn(self.old, "sidecar", *options, PONTOON_WORKER_KEY=key)
+        return self.spawn(self.old, "sidecar", *options, PONTOON_WORKER_KEY=key)
 
     def publish(self, name: str, *settings: str) -> str:
         """Creates a function of the demo tenant with one version and one worker, and returns its id."""

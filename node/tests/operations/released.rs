@@ -34,7 +34,7 @@ fn keeps(before: &Value, now: &Value, place: &str) {
     }
 }
 
-/// Removes the fields of a release's listing that a running cluster updates. They had no value yet when it was made.
+/// Removes the fields of a release's listing that a running cluster updates.
 fn remove_live_fields(seen: &mut Value) {
     for region in seen["region"].as_array_mut().expect("a list") {
         // Measured after 30 s.
@@ -44,8 +44,7 @@ fn remove_live_fields(seen: &mut Value) {
     for key in seen["key"].as_array_mut().expect("a list") {
         // `pontoon dev` uses its own keys, and nodes record that every 10 s.
         if text(key, "subject").starts_with("dev-") {
-            let used = key.as_object_mut().expect("a record").remove("used_unix");
-            assert!(used.is_none_or(|used| used == 0));
+            key.as_object_mut().expect("a record").remove("used_unix");
         }
     }
 }
@@ -176,6 +175,11 @@ fn data_of_0_6_0_opens_whole_and_migrates() {
 #[test]
 fn data_of_0_7_0_opens_whole_and_migrates() {
     opens_and_migrates("0.7.0");
+}
+
+#[test]
+fn data_of_0_8_0_opens_whole_and_migrates() {
+    opens_and_migrates("0.8.0");
 }
 
 #[test]

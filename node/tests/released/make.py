@@ -111,6 +111,25 @@ try:
     if stored_format >= 11:
         # Leaves a session that was resumed.
         subprocess.check_output([*call, "--request-id", opened["request_id"]], env=client)
+    if stored_format >= 12:
+        # Leaves a dormant worker with a session.
+        nap = ask("function", "create", "nap", "--tenant", info["tenant"])["id"]
+        version = ask("version", "create", "--function", nap, "--grace", "5s")["id"]
+        worker = ask("key", "create", "--kind", "worker", "--tenant", info["tenant"], "--version", version)
+        region = info["regions"][0]
+        options = ["--worker", region["sidecars"][0]["worker"], "--nodes", region["nodes"][0]["worker"], "--region", region["name"]]
+        with subprocess.Popen([PONTOON, "sidecar", *options, "--exit-with-stdin"], stdin=subprocess.PIPE,
+                              env={**os.environ, "PONTOON_WORKER_KEY": worker["secret"]}) as sidecar:
+            call = [PONTOON, "call", "--x", "1", "--endpoint", address, "--function-id", nap, "-o", "json"]
+            session = json.loads(subprocess.check_output(call, env=client))["request_id"]
+            sidecar.kill()
+        # Nodes record a key's use every 10 s, which must not change the list later.
+        def is_use_recorded():
+            return any(row["used_unix"] for row in ask("key", "list") if row["id"] == worker["key"]["id"])
+        while ask("session", "show", session)["state"] != "dormant" or not is_use_recorded():
+            if time.time() > end:
+                sys.exit("the session is not dormant, or the use of its worker's key is not recorded")
+            time.sleep(0.1)
     if stored_format >= 8:
         ask("key", "create", "--kind", "client", "--tenant", acme, "--allow", "POST /v1/chat/*")
     if stored_format >= 10:
