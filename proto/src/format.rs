@@ -8,6 +8,9 @@
 /// The newest format that this build applies.
 pub const FORMAT: u16 = 12;
 
+/// The oldest format at which a node serves: that of the last release. Below it, a node only takes part in the catalog.
+pub const MIN_SERVED_FORMAT: u16 = 12;
+
 /// Limits on the sessions of tenants and versions.
 pub const LIMITS_FORMAT: u16 = 2;
 

@@ -28,7 +28,7 @@ pub(super) async fn apply(options: Apply) -> CommandResult {
         dry_run: options.dry_run || lacks_consent,
         prune: options.prune,
     };
-    let mut client = client::connect(api).await?;
+    let mut client = client::connect_for_write(api).await?;
     let mut send = async || {
         let rest = file.chunks(PART).map(|file| pb::ApplyCatalogPart {
             file: file.to_vec(),

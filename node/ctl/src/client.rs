@@ -13,8 +13,10 @@ use pontoon_net::socket::{self, TcpStream};
 use pontoon_net::text;
 use pontoon_net::tls::Stream;
 use pontoon_net::tls::dial::Trust;
+use pontoon_proto::admin::GetClusterRequest;
 use pontoon_proto::admin::admin_client::AdminClient;
 use pontoon_proto::fault::Fault;
+use pontoon_proto::format::MIN_SERVED_FORMAT;
 use std::error::Error as _;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -52,6 +54,26 @@ pub(super) async fn connect(api: &ApiArgs) -> Result<Client, CommandError> {
         }
     }
     Err(CommandError::new(Code::Unreachable, failures.join("\n")))
+}
+
+/// Connects, and fails if the cluster has nodes from before the last release (O-UPG-1b). Those ignore unknown fields, and would create
+/// a record without the requested settings or access restrictions.
+pub(super) async fn connect_for_write(api: &ApiArgs) -> Result<Client, CommandError> {
+    let mut client = connect(api).await?;
+    let cluster = client.get_cluster(GetClusterRequest {}).await;
+    let cluster = cluster
+        .map_err(|status| failure(api, &status))?
+        .into_inner();
+    // A node itself waits for a format that is about to rise.
+    if cluster.format.max(cluster.format_supported) >= u32::from(MIN_SERVED_FORMAT) {
+        return Ok(client);
+    }
+    let text = format!(
+        "nothing was changed, because the cluster has stored format {}, and this release needs format {MIN_SERVED_FORMAT}: upgrade all \
+         nodes as in docs/upgrading.md, or use the command line of the nodes' release",
+        cluster.format
+    );
+    Err(CommandError::new(Code::Other, text))
 }
 
 /// Parses the endpoint of one node.

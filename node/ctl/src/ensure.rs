@@ -1,7 +1,7 @@
 //! Finds a tenant or function through the admin API by id or name, and creates it if it does not exist.
 //!
 //! The id of a new one is derived from its name. The catalog treats a repeated creation with the same id and name as a
-//! retry, so concurrent commands get the same record, also from nodes of older releases.
+//! retry, so concurrent commands get the same record.
 
 use super::client::Client;
 use super::exit::{Code, CommandError};

@@ -8,7 +8,7 @@ use super::{client, names, unchanged};
 use pontoon_proto::admin as pb;
 
 pub(super) async fn suspend(of: Named, suspended: bool) -> CommandResult {
-    let mut client = client::connect(&of.api).await?;
+    let mut client = client::connect_for_write(&of.api).await?;
     let request = pb::SetTenantSuspendedRequest {
         tenant: of.name,
         suspended,
@@ -27,7 +27,7 @@ pub(super) async fn suspend(of: Named, suspended: bool) -> CommandResult {
 }
 
 pub(super) async fn rename_tenant(of: Rename) -> CommandResult {
-    let mut client = client::connect(&of.api).await?;
+    let mut client = client::connect_for_write(&of.api).await?;
     let request = pb::RenameRequest {
         id: of.name,
         name: of.to,
@@ -39,7 +39,7 @@ pub(super) async fn rename_tenant(of: Rename) -> CommandResult {
 }
 
 pub(super) async fn rename_function(of: Rename) -> CommandResult {
-    let mut client = client::connect(&of.api).await?;
+    let mut client = client::connect_for_write(&of.api).await?;
     let request = pb::RenameRequest {
         id: names::function(&of.api, &mut client, of.name).await?,
         name: of.to,
@@ -51,7 +51,7 @@ pub(super) async fn rename_function(of: Rename) -> CommandResult {
 }
 
 pub(super) async fn delete_tenant(of: Named) -> CommandResult {
-    let mut client = client::connect(&of.api).await?;
+    let mut client = client::connect_for_write(&of.api).await?;
     let request = pb::DeleteRequest {
         id: of.name,
         dry_run: of.dry_run,
@@ -62,7 +62,7 @@ pub(super) async fn delete_tenant(of: Named) -> CommandResult {
 }
 
 pub(super) async fn delete_function(of: Named) -> CommandResult {
-    let mut client = client::connect(&of.api).await?;
+    let mut client = client::connect_for_write(&of.api).await?;
     let request = pb::DeleteRequest {
         id: names::function(&of.api, &mut client, of.name).await?,
         dry_run: of.dry_run,
@@ -73,7 +73,7 @@ pub(super) async fn delete_function(of: Named) -> CommandResult {
 }
 
 pub(super) async fn delete_version(id: String, dry_run: bool, api: ApiArgs) -> CommandResult {
-    let mut client = client::connect(&api).await?;
+    let mut client = client::connect_for_write(&api).await?;
     let request = pb::DeleteRequest { id, dry_run };
     let version = into_reply(&api, client.delete_version(request).await)?;
     note_dry_run(dry_run, "delete this version");
@@ -81,7 +81,7 @@ pub(super) async fn delete_version(id: String, dry_run: bool, api: ApiArgs) -> C
 }
 
 pub(super) async fn rename_version(of: Rename) -> CommandResult {
-    let mut client = client::connect(&of.api).await?;
+    let mut client = client::connect_for_write(&of.api).await?;
     let request = pb::RenameRequest {
         id: of.name,
         name: of.to,

@@ -49,7 +49,7 @@ pub(super) async fn send(
     certificates: &[u8],
     options: &pb::ImportCatalogPart,
 ) -> Result<pb::ImportCatalogReply, CommandError> {
-    let mut client = client::connect(api).await?;
+    let mut client = client::connect_for_write(api).await?;
     let mut first = None;
     loop {
         let rest = file.chunks(PART).map(|file| pb::ImportCatalogPart {

@@ -9,7 +9,7 @@
 //! for a parent zone. The other command modules are named after their commands.
 //!
 //! Connections: `target` selects the cluster, `client` connects and explains errors, `pages` reads long lists, `names` resolves
-//! names to ids, and `ensure` creates missing records. `format` rejects options that older nodes would ignore.
+//! names to ids, and `ensure` creates missing records.
 //!
 //! Output: `table` formats records, `watch` repeats lists, `file_io` reads and writes files, and [`exit`] has the exit codes.
 //! `unchanged` warns if withdrawing access changed nothing. [`findings`] finds a cluster's problems, also for the console.
@@ -31,7 +31,6 @@ mod explain;
 mod export;
 pub mod file_io;
 pub mod findings;
-mod format;
 mod health;
 mod import;
 pub mod init;

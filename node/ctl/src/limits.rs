@@ -15,7 +15,7 @@ pub(super) async fn tenant(
     dry_run: bool,
     api: ApiArgs,
 ) -> CommandResult {
-    let mut client = client::connect(&api).await?;
+    let mut client = client::connect_for_write(&api).await?;
     let Some(change) = change(limit) else {
         let reply = into_reply(
             &api,
@@ -44,7 +44,7 @@ pub(super) async fn version(
     dry_run: bool,
     api: ApiArgs,
 ) -> CommandResult {
-    let mut client = client::connect(&api).await?;
+    let mut client = client::connect_for_write(&api).await?;
     let Some(change) = change(limit) else {
         let all = pages::versions(&mut client, pb::ListVersionsRequest::default());
         let reply = into_reply(&api, all.await)?;

@@ -33,7 +33,7 @@ pub(super) async fn link(link: Link) -> CommandResult {
 }
 
 pub(super) async fn rotate_secret(dry_run: bool, api: ApiArgs) -> CommandResult {
-    let mut client = client::connect(&api).await?;
+    let mut client = client::connect_for_write(&api).await?;
     let reply = into_reply(
         &api,
         client

@@ -164,7 +164,7 @@ pub async fn node(verb: NodeVerb) -> CommandResult {
                 force,
                 dry_run,
             };
-            let mut client = client::connect(&api).await?;
+            let mut client = client::connect_for_write(&api).await?;
             let mut node = into_reply(&api, client.drain_node(request).await)?;
             note_dry_run(dry_run, &format!("drain {name}"));
             if wait && !dry_run {
@@ -173,7 +173,7 @@ pub async fn node(verb: NodeVerb) -> CommandResult {
             Ok(show(api.output, &node, NODE))
         }
         NodeVerb::Undrain { name, api } => {
-            let mut client = client::connect(&api).await?;
+            let mut client = client::connect_for_write(&api).await?;
             let request = pb::UndrainNodeRequest { name };
             let node = into_reply(&api, client.undrain_node(request).await)?;
             Ok(show(api.output, &node, NODE))
@@ -304,7 +304,12 @@ pub(super) async fn region(verb: RegionVerb) -> CommandResult {
     | RegionVerb::Survive { api, .. }
     | RegionVerb::Recover { api, .. }
     | RegionVerb::Remove { api, .. }) = &verb;
-    let mut client = client::connect(api).await?;
+    let mut client = match &verb {
+        RegionVerb::List(_) | RegionVerb::Recover { .. } => client::connect(api).await?,
+        RegionVerb::Survive { .. } | RegionVerb::Remove { .. } => {
+            client::connect_for_write(api).await?
+        }
+    };
     let (changed, dry_run, what) = match &verb {
         RegionVerb::List(_) => return regions(api).await,
         RegionVerb::Survive {

@@ -1,59 +1,13 @@
-//! `pontoon version create` and `set`: sends a version's settings from the command line to the admin API, after checking that
-//! all nodes support them.
+//! `pontoon version set` and `forget-model`, which change an existing version.
 
-use super::client::{self, Client};
-use super::exit::{Code, CommandError};
+use super::client;
 use super::nouns::{ApiArgs, SetVersion, VersionState};
 use super::reply::{CommandResult, into_reply, note, note_dry_run};
 use super::table::{printable, show};
-use super::version_flags::{FormatRequirement, Policy, VERSION, newest, value_name};
-use super::{format, limits, pages, routes, unchanged};
+use super::version_flags::{VERSION, value_name};
+use super::{limits, pages, routes, unchanged};
 use pontoon_proto::admin as pb;
-use pontoon_proto::format::{ADMIN_FORMAT, REMEMBERED_MODELS_FORMAT};
 use std::collections::BTreeSet;
-
-impl Policy {
-    /// Fails if a node would ignore one of the settings.
-    pub(super) async fn require_support(
-        &self,
-        api: &ApiArgs,
-        client: &mut Client,
-    ) -> Result<(), CommandError> {
-        require(self.newest(), api, client).await
-    }
-}
-
-pub(super) async fn create_version(
-    api: &ApiArgs,
-    client: &mut Client,
-    request: pb::CreateVersionRequest,
-) -> Result<pb::Version, CommandError> {
-    let is_stateless =
-        |policy: &Option<pb::VersionPolicy>| policy.as_ref().is_some_and(|one| one.stateless);
-    let wants_stateless = is_stateless(&request.policy);
-    let version = into_reply(api, client.create_version(request).await)?;
-    if wants_stateless && !is_stateless(&version.policy) {
-        let text = format!(
-            "this node's build doesn't support --stateless, and created version {} with \
-             sessions: deactivate it, and create another one once all nodes run 0.2.0 or \
-             later",
-            version.id
-        );
-        return Err(CommandError::new(Code::Other, text));
-    }
-    Ok(version)
-}
-
-async fn require(
-    flag: Option<FormatRequirement>,
-    api: &ApiArgs,
-    client: &mut Client,
-) -> Result<(), CommandError> {
-    match flag {
-        Some((needed, flag)) => format::require(needed, api, client, flag).await,
-        None => Ok(()),
-    }
-}
 
 /// `pontoon version set`.
 pub(super) async fn set(options: SetVersion) -> CommandResult {
@@ -82,23 +36,7 @@ pub(super) async fn set(options: SetVersion) -> CommandResult {
         dry_run,
         ..mutable.request()
     };
-    let mut client = client::connect(&api).await?;
-    // Releases up to 0.4.0 ignore these fields of the request.
-    let only_since_9 = [
-        ("--protect", request.protect_ms.is_some()),
-        ("--grace", request.grace_ms.is_some()),
-        ("--name", !request.name.is_empty()),
-        ("--state", !request.state.is_empty()),
-        ("--regions", !request.spill.is_empty()),
-        ("a limit in `version set`", request.limit.is_some()),
-    ];
-    let only_since_9 = only_since_9.map(|(flag, is_set)| (is_set, (ADMIN_FORMAT, flag)));
-    require(
-        newest(mutable.newer().chain(only_since_9)),
-        &api,
-        &mut client,
-    )
-    .await?;
+    let mut client = client::connect_for_write(&api).await?;
     let unchanged = match state {
         Some(VersionState::Inactive) => unchanged::deactivate(&mut client, &request.id).await,
         _ => None,
@@ -115,14 +53,7 @@ pub(super) async fn set(options: SetVersion) -> CommandResult {
 /// `pontoon version forget-model`.
 pub(super) async fn forget_model(request: pb::ForgetModelRequest, api: ApiArgs) -> CommandResult {
     let dry_run = request.dry_run;
-    let mut client = client::connect(&api).await?;
-    format::require(
-        REMEMBERED_MODELS_FORMAT,
-        &api,
-        &mut client,
-        "remembered models",
-    )
-    .await?;
+    let mut client = client::connect_for_write(&api).await?;
     let name = request.model.clone();
     let version = into_reply(&api, client.forget_model(request).await)?;
     note_dry_run(dry_run, "forget this model");

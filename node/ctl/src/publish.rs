@@ -1,22 +1,21 @@
 //! `pontoon publish`: creates a function, a version and two keys, and prints how to use them.
 
 use super::client::{self, Client};
+use super::ensure;
 use super::exit::{Code, CommandError};
 use super::nouns::{Output, Publish};
 use super::pages;
 use super::reply::{CommandResult, into_reply, note};
 use super::table::{json, printable};
 use super::worker_token::PublicEndpoints;
-use super::{ensure, format};
 use pontoon_net::clock;
 use pontoon_net::text::shell_word;
 use pontoon_proto::admin as pb;
-use pontoon_proto::format::SCHEDULER_FORMAT;
 use serde::Serialize;
 use std::path::Path;
 use std::time::Duration;
 
-/// The default grace period of `publish` and of catalog files. `version create` keeps the shorter one of earlier releases.
+/// The default grace period of `publish` and of catalog files. That of `version create` is shorter.
 pub const GRACE: Duration = Duration::from_secs(60);
 
 /// The `--queue` of a new version with `--api openai`: one response may take minutes.
@@ -37,12 +36,8 @@ struct Published {
 
 pub(super) async fn run(options: Publish) -> CommandResult {
     let api = &options.api;
-    let client = &mut client::connect(api).await?;
+    let client = &mut client::connect_for_write(api).await?;
     let entrance = PublicEndpoints::of(api, client, options.region.as_deref()).await?;
-    options.policy.require_support(api, client).await?;
-    if !options.alias.is_empty() {
-        format::require_access(api, client, "--alias").await?;
-    }
 
     let tenant = ensure::tenant(api, client, &options.tenant).await?;
     let mut function = ensure::function(api, client, &tenant.id, &options.name).await?;
@@ -109,12 +104,7 @@ async fn version(
             Some(_) => Some(LLM_QUEUE),
             None => (!policy.stateless).then_some(SESSION_QUEUE),
         };
-        if queue.is_some()
-            && is_default
-            && format::require(SCHEDULER_FORMAT, api, client, "--queue")
-                .await
-                .is_ok()
-        {
+        if is_default {
             policy.mutable.queue = queue;
         }
         let request = pb::CreateVersionRequest {
@@ -123,7 +113,7 @@ async fn version(
             name: "v1".to_owned(),
             policy: Some(policy.message()),
         };
-        return super::policy::create_version(api, client, request).await;
+        return into_reply(api, client.create_version(request).await);
     }
     versions.retain(|version| version.state == "active");
     let differs = |version: &pb::Version| policy.differs_from(version.policy.as_ref()?);

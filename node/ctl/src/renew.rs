@@ -13,7 +13,7 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(host: String, api: &ApiArgs) -> CommandResult {
-    let mut client = client::connect(api).await?;
+    let mut client = client::connect_for_write(api).await?;
     let mut request = pb::RenewCertificatesRequest {
         host,
         dry_run: false,

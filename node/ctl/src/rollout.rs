@@ -6,7 +6,7 @@ use super::nouns::ApiArgs;
 use super::reply::{into_reply, not_found, note};
 use super::table::printable;
 use super::version_flags::Policy;
-use super::{names, pages, policy};
+use super::{names, pages};
 use pontoon_net::text::shell_word;
 use pontoon_proto::admin as pb;
 use pontoon_proto::head::AFFINITY;
@@ -32,7 +32,7 @@ pub(super) async fn create(
     if let Some(source) = source {
         request.policy = Some(merge(flags, chosen(source)));
     }
-    let mut new = policy::create_version(api, client, request).await?;
+    let mut new = into_reply(api, client.create_version(request).await)?;
     if let Some(source) = source {
         new = copy_limit_and_regions(api, client, source, new).await?;
     }

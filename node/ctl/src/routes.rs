@@ -17,7 +17,7 @@ pub(super) async fn weigh(
     dry_run: bool,
     api: ApiArgs,
 ) -> CommandResult {
-    let mut client = client::connect(&api).await?;
+    let mut client = client::connect_for_write(&api).await?;
     let weights = weights.into_iter();
     let request = pb::SetWeightsRequest {
         function_id: names::function(&api, &mut client, id).await?,
@@ -58,7 +58,7 @@ pub(super) async fn note_unweighted(
 
 /// Shares a function with another tenant, or stops sharing it.
 pub(super) async fn share(of: Share, shared: bool) -> CommandResult {
-    let mut client = client::connect(&of.api).await?;
+    let mut client = client::connect_for_write(&of.api).await?;
     let request = pb::SetShareRequest {
         function_id: names::function(&of.api, &mut client, of.id).await?,
         tenant: of.tenant,
@@ -85,7 +85,7 @@ pub(super) async fn alias(
     dry_run: bool,
     api: ApiArgs,
 ) -> CommandResult {
-    let mut client = client::connect(&api).await?;
+    let mut client = client::connect_for_write(&api).await?;
     let request = pb::SetAliasRequest {
         function_id: names::function(&api, &mut client, id).await?,
         alias,
@@ -111,7 +111,7 @@ pub(super) async fn regions(
         regions,
         dry_run,
     };
-    let mut client = client::connect(&api).await?;
+    let mut client = client::connect_for_write(&api).await?;
     let version = into_reply(&api, client.set_version_regions(request).await)?;
     note_dry_run(dry_run, "change the regions of this version");
     Ok(show(api.output, &version, VERSION))

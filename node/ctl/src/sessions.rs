@@ -90,7 +90,7 @@ pub(super) async fn run(verb: SessionVerb) -> CommandResult {
 async fn end(options: EndSessions) -> CommandResult {
     let api = &options.api;
     let dry_run = options.dry_run;
-    let mut client = client::connect(api).await?;
+    let mut client = client::connect_for_write(api).await?;
     let is_by_id = options.id.is_some();
     let request = pb::EndSessionRequest {
         request_id: options.id.unwrap_or_default(),

@@ -6,7 +6,7 @@ use super::nouns::{ApiArgs, NewTrust, Trust};
 use super::pages;
 use super::reply::{CommandResult, into_reply, note, note_dry_run};
 use super::table::{list_short, printable, show};
-use super::{client, format, names, unchanged};
+use super::{client, names, unchanged};
 use pontoon_net::text;
 use pontoon_proto::admin as pb;
 use std::path::Path;
@@ -38,7 +38,7 @@ const JWKS_FILE_MAX: u64 = 128 << 10;
 pub(super) async fn trust(rules: NewTrust) -> CommandResult {
     let of = &rules.of;
     let jwks = rules.jwks_file.as_deref().map(read_jwks).transpose()?;
-    let mut client = client::connect(&of.api).await?;
+    let mut client = client::connect_for_write(&of.api).await?;
     let request = pb::SetTrustRequest {
         trusted: true,
         restrictions: restrictions(&of.api, &mut client, &rules).await?,
@@ -46,10 +46,6 @@ pub(super) async fn trust(rules: NewTrust) -> CommandResult {
         jwks: jwks.unwrap_or_default(),
         ..request(of)
     };
-    if request.restrictions.is_some() || !request.jwks_uri.is_empty() || !request.jwks.is_empty() {
-        let options = "--subject, --claim, --function, --jwks-uri and --jwks-file";
-        format::require_access(&of.api, &mut client, options).await?;
-    }
     let trust = into_reply(&of.api, client.set_trust(request).await)?;
     if !trust.problem.is_empty() {
         note(&format!(
@@ -66,7 +62,7 @@ pub(super) async fn trust(rules: NewTrust) -> CommandResult {
 
 /// Removes a trust.
 pub(super) async fn distrust(of: Trust) -> CommandResult {
-    let mut client = client::connect(&of.api).await?;
+    let mut client = client::connect_for_write(&of.api).await?;
     let request = request(&of);
     let unchanged = unchanged::distrust(&mut client, &request).await;
     let trust = into_reply(&of.api, client.set_trust(request).await)?;

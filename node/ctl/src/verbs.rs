@@ -12,12 +12,11 @@ use super::reply::{CommandResult, FUNCTION, TENANT, into_reply, not_found, note,
 use super::table::{json, list, list_short, show};
 use super::version_flags::VERSION;
 use super::{
-    context, debug, ensure, entities, format, limits, members, names, rollout, routes, sessions,
-    trust, unchanged, watch, workers,
+    context, debug, ensure, entities, limits, members, names, rollout, routes, sessions, trust,
+    unchanged, watch, workers,
 };
 use pontoon_net::{clock, random};
 use pontoon_proto::admin as pb;
-use pontoon_proto::format::{ALLOW_FORMAT, INFERENCE_FORMAT};
 use pontoon_proto::key::{self, KeyClass};
 use std::time::Duration;
 
@@ -152,7 +151,7 @@ async fn group(verb: GroupVerb) -> CommandResult {
                 to,
                 dry_run,
             };
-            let mut client = client::connect(&api).await?;
+            let mut client = client::connect_for_write(&api).await?;
             let group = into_reply(&api, client.transfer_leader(request).await)?;
             note_dry_run(dry_run, &what);
             Ok(show(api.output, &group, GROUP))
@@ -174,7 +173,7 @@ async fn tenant(verb: TenantVerb) -> CommandResult {
             api,
             ..
         } => {
-            let mut client = client::connect(&api).await?;
+            let mut client = client::connect_for_write(&api).await?;
             let tenant = ensure::tenant(&api, &mut client, &name).await?;
             Ok(show(api.output, &tenant, TENANT))
         }
@@ -183,7 +182,7 @@ async fn tenant(verb: TenantVerb) -> CommandResult {
                 name,
                 id: id.unwrap_or_default(),
             };
-            let mut client = client::connect(&api).await?;
+            let mut client = client::connect_for_write(&api).await?;
             let tenant = into_reply(&api, client.create_tenant(request).await)?;
             Ok(show(api.output, &tenant, TENANT))
         }
@@ -233,7 +232,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
                 KeyKind::Operator => "operator",
                 KeyKind::Admin => "admin",
             };
-            let mut client = client::connect(&api).await?;
+            let mut client = client::connect_for_write(&api).await?;
             let tenant = match tenant {
                 None if matches!(kind, "client" | "worker") => {
                     names::only_tenant(&api, &mut client).await?
@@ -258,17 +257,6 @@ async fn key(verb: KeyVerb) -> CommandResult {
                 may_mint,
                 allow,
             };
-            if !request.allow.is_empty() {
-                let (needed, flag) = if request.allow.iter().any(|rule| rule == "inference") {
-                    (INFERENCE_FORMAT, "--allow inference")
-                } else {
-                    (ALLOW_FORMAT, "--allow")
-                };
-                format::require(needed, &api, &mut client, flag).await?;
-            }
-            if may_mint {
-                format::require_access(&api, &mut client, "--may-mint").await?;
-            }
             let is_unrestricted = kind == "client" && request.allow.is_empty();
             let may_manage_models =
                 is_unrestricted && reaches_openai(&mut client, &request).await.unwrap_or(false);
@@ -310,7 +298,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
             dry_run,
             api,
         } => {
-            let mut client = client::connect(&api).await?;
+            let mut client = client::connect_for_write(&api).await?;
             let id = names::key(&api, &mut client, id).await?;
             let unchanged = unchanged::revoke(&mut client, &id).await;
             let request = pb::RevokeKeyRequest {
@@ -352,7 +340,7 @@ async fn function(verb: FunctionVerb) -> CommandResult {
             id,
             api,
         } => {
-            let mut client = client::connect(&api).await?;
+            let mut client = client::connect_for_write(&api).await?;
             let tenant_id = names::tenant(&api, &mut client, tenant).await?;
             if if_not_exists {
                 let function = ensure::function(&api, &mut client, &tenant_id, &name).await?;
@@ -416,12 +404,8 @@ async fn version(verb: VersionVerb) -> CommandResult {
             policy,
             api,
         } => {
-            let mut client = client::connect(&api).await?;
+            let mut client = client::connect_for_write(&api).await?;
             let function_id = names::function(&api, &mut client, function).await?;
-            policy.require_support(&api, &mut client).await?;
-            if name.is_some() {
-                format::require_access(&api, &mut client, "--name").await?;
-            }
             let request = pb::CreateVersionRequest {
                 function_id,
                 id: id.unwrap_or_default(),
@@ -504,7 +488,7 @@ async fn version(verb: VersionVerb) -> CommandResult {
                 state: state.into(),
                 dry_run,
             };
-            let mut client = client::connect(&api).await?;
+            let mut client = client::connect_for_write(&api).await?;
             let unchanged = match state {
                 "inactive" => unchanged::deactivate(&mut client, &request.id).await,
                 _ => None,
@@ -529,7 +513,7 @@ async fn set_protect(
         protect_ms: time.as_millis() as u64,
         dry_run,
     };
-    let mut client = client::connect(&api).await?;
+    let mut client = client::connect_for_write(&api).await?;
     let version = into_reply(&api, client.set_version_protect(request).await)?;
     note_dry_run(dry_run, "change the protection of this version");
     Ok(show(api.output, &version, VERSION))
@@ -546,8 +530,7 @@ async fn set_grace(
         grace_ms: time.as_millis() as u64,
         dry_run,
     };
-    let mut client = client::connect(&api).await?;
-    format::require_access(&api, &mut client, "a grace period").await?;
+    let mut client = client::connect_for_write(&api).await?;
     let version = into_reply(&api, client.set_version_grace(request).await)?;
     note_dry_run(dry_run, "change the grace period of this version");
     Ok(show(api.output, &version, VERSION))

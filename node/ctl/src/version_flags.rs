@@ -4,8 +4,6 @@ use super::values::duration;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use pontoon_proto::admin as pb;
-use pontoon_proto::format::{ACCESS_FORMAT, ISOLATION_FORMAT, MODELS_FORMAT, SCHEDULER_FORMAT};
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -180,19 +178,6 @@ pub enum Api {
     Openai,
 }
 
-/// A flag that is set, with the entry format that it needs. Older nodes would ignore it.
-pub(super) type FormatRequirement = (u16, &'static str);
-
-/// Of the flags that are set, the first that needs the newest format.
-pub(super) fn newest(
-    flags: impl IntoIterator<Item = (bool, FormatRequirement)>,
-) -> Option<FormatRequirement> {
-    let set = flags
-        .into_iter()
-        .filter_map(|(is_set, flag)| is_set.then_some(flag));
-    set.min_by_key(|(format, _)| Reverse(*format))
-}
-
 impl Mutable {
     /// The names of its flags' fields.
     pub(super) fn ids() -> Vec<clap::Id> {
@@ -201,32 +186,6 @@ impl Mutable {
             .get_arguments()
             .map(|flag| flag.get_id().clone())
             .collect()
-    }
-
-    pub(super) fn newer(&self) -> impl Iterator<Item = (bool, FormatRequirement)> + use<> {
-        let Self {
-            slots: _,
-            window: _,
-            window_max: _,
-            idle: _,
-            wait: _,
-            queue,
-            protect: _,
-            grace,
-            placement,
-            per_user,
-            retry,
-            eject,
-        } = self;
-        [
-            (queue.is_some(), (SCHEDULER_FORMAT, "--queue")),
-            (grace.is_some(), (ACCESS_FORMAT, "--grace")),
-            (placement.is_some(), (ACCESS_FORMAT, "--placement")),
-            (per_user.is_some(), (ISOLATION_FORMAT, "--per-user")),
-            (retry.is_some(), (ISOLATION_FORMAT, "--retry")),
-            (eject.is_some(), (ISOLATION_FORMAT, "--eject")),
-        ]
-        .into_iter()
     }
 
     /// A request with these settings.
@@ -264,37 +223,6 @@ impl Mutable {
 }
 
 impl Policy {
-    pub(super) fn newest(&self) -> Option<FormatRequirement> {
-        let Self {
-            forward_credentials: _,
-            pin: _,
-            stateless: _,
-            affinity: _,
-            mutable,
-            private,
-            api,
-            models,
-            session_header,
-            session_key,
-        } = self;
-        let key = session_key.as_deref().unwrap_or_default();
-        let immutable = [
-            (*private, (ACCESS_FORMAT, "--private")),
-            (api.is_some(), (ACCESS_FORMAT, "--api")),
-            (
-                session_header.is_some(),
-                (ACCESS_FORMAT, "--session-header"),
-            ),
-            (!key.is_empty(), (ACCESS_FORMAT, "--session-key")),
-            (!models.is_empty(), (MODELS_FORMAT, "--models")),
-            (
-                key == "subject" || key.starts_with("path:"),
-                (ISOLATION_FORMAT, "--session-key with a path or subject"),
-            ),
-        ];
-        newest(immutable.into_iter().chain(mutable.newer()))
-    }
-
     /// The first flag that differs from the settings of an existing version. Flags with their default values never differ.
     pub(super) fn differs_from(&self, existing: &pb::VersionPolicy) -> Option<&'static str> {
         let pb::VersionPolicy {

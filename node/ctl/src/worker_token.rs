@@ -28,7 +28,7 @@ pub(super) async fn run(options: TokenArgs) -> CommandResult {
     {
         powershell::check_name(name)?;
     }
-    let client = &mut client::connect(api).await?;
+    let client = &mut client::connect_for_write(api).await?;
     let entrance = PublicEndpoints::of(api, client, options.region.as_deref()).await?;
     let functions = into_reply(
         api,

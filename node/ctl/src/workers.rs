@@ -100,7 +100,7 @@ pub(super) async fn run(verb: WorkerVerb) -> CommandResult {
             dry_run,
             api,
         } => {
-            let mut client = client::connect(&api).await?;
+            let mut client = client::connect_for_write(&api).await?;
             let mut worker = into_reply(
                 &api,
                 client
@@ -118,7 +118,7 @@ pub(super) async fn run(verb: WorkerVerb) -> CommandResult {
             Ok(show(api.output, &worker, WORKER))
         }
         WorkerVerb::Undrain { id, dry_run, api } => {
-            let mut client = client::connect(&api).await?;
+            let mut client = client::connect_for_write(&api).await?;
             let worker = into_reply(
                 &api,
                 client
@@ -133,7 +133,7 @@ pub(super) async fn run(verb: WorkerVerb) -> CommandResult {
             Ok(show(api.output, &worker, WORKER))
         }
         WorkerVerb::Evict { id, dry_run, api } => {
-            let mut client = client::connect(&api).await?;
+            let mut client = client::connect_for_write(&api).await?;
             let reply = into_reply(
                 &api,
                 client

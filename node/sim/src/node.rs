@@ -13,7 +13,6 @@ use pontoon::config::{Config, Layers};
 use pontoon_ctl::exit::CommandError;
 use pontoon_ctl::{NodeVerb, Noun, members, verbs};
 use pontoon_net::tasks::{self, Kind};
-use pontoon_proto::format::FORMAT;
 use pontoon_proxy::peer::{LocalNode, Peers};
 use pontoon_raft::catalog::command::HighestNumbers;
 use pontoon_raft::cluster::Cluster as Groups;
@@ -116,17 +115,6 @@ impl Node {
     pub fn set(&self, key: &str, value: impl Into<toml::Value>) -> &Node {
         self.state.lock().settings.push((key.into(), value.into()));
         self
-    }
-
-    /// The newest format that it may write, by `cluster.max_format`.
-    pub(crate) fn max_format(&self) -> u16 {
-        let state = self.state.lock();
-        let setting = state
-            .settings
-            .iter()
-            .rfind(|(key, _)| key == "cluster.max_format");
-        let held = setting.and_then(|(_, value)| u16::try_from(value.as_integer()?).ok());
-        held.map_or(FORMAT, |held| held.min(FORMAT))
     }
 
     /// Sets the join token and the previous one for the next start.

@@ -23,7 +23,6 @@ use pontoon_net::tls::dial::Trust;
 use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_net::{clock, tasks};
 use pontoon_proto::backoff::Backoff;
-use pontoon_proto::format::ACME_FORMAT;
 use pontoon_proxy::peer::Peers;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::acme::{Acme, Host};
@@ -138,7 +137,7 @@ async fn keep_current(catalog: Group<Catalog>, settings: Arc<Settings>) {
             let renewing = acme.renewing_at(name, &settings.directory);
             facts.is_due_after(settings.delegation(name), *host, &renewing)
         });
-        let Some((name, host)) = due.filter(|_| state.format() >= ACME_FORMAT) else {
+        let Some((name, host)) = due.filter(|_| state.can_serve()) else {
             *settings.unreachable.lock() = None;
             if let Ok(Err(_stopped)) = timeout(CHECK_INTERVAL, changed.changed()).await {
                 return;

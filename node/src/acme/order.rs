@@ -9,8 +9,6 @@ use instant_acme::{
 use pontoon_net::clock;
 use pontoon_net::tls::KeyType;
 use pontoon_net::tls::public::{self, Certified};
-use pontoon_proto::format::ACME_LIMITS_FORMAT;
-use pontoon_proto::format::ACME_RENEWAL_FORMAT;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::acme::{Host, Issued, Private, Step};
 use pontoon_raft::catalog::command::{Command, Reply};
@@ -69,17 +67,8 @@ pub(super) async fn run(
             let error = error.trim_start_matches("API error: ").chars();
             let error: String = error.filter(|c| !c.is_control()).take(ERROR_MAX).collect();
             tracing::warn!(host, error, "the order of a certificate has failed");
-            let format = catalog.state().format();
-            if let Some(time) = client
-                .last()
-                .retry_after
-                .filter(|_| format >= ACME_RENEWAL_FORMAT)
-            {
-                let step = if format >= ACME_LIMITS_FORMAT {
-                    Step::RetryAfterOf(settings.directory.clone(), time)
-                } else {
-                    Step::RetryAfter(time)
-                };
+            if let Some(time) = client.last().retry_after {
+                let step = Step::RetryAfterOf(settings.directory.clone(), time);
                 let _or_backoff = ordering.record(step).await;
             }
             Step::Failed(error)

@@ -5,7 +5,6 @@ use super::{CHECK_INTERVAL, Settings};
 use instant_acme::CertificateIdentifier;
 use pontoon_net::tls::public::Certified;
 use pontoon_net::{clock, random};
-use pontoon_proto::format::ACME_RENEWAL_FORMAT;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::acme::{Issued, Step};
 use pontoon_raft::catalog::command::Command;
@@ -101,7 +100,7 @@ pub(super) async fn follow(catalog: Group<Catalog>, settings: Arc<Settings>) {
             };
             if issued.directory != settings.directory
                 || issued.not_after <= now
-                || state.format() < ACME_RENEWAL_FORMAT
+                || !state.can_serve()
             {
                 continue;
             }

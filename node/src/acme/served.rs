@@ -5,7 +5,6 @@ use pontoon_net::clock;
 use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_net::tls::make::covers;
 use pontoon_net::tls::public::{ByHost, Certified};
-use pontoon_proto::format::ACME_RENEWAL_FORMAT;
 use pontoon_proxy::peer::Peers;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::acme::{Acme, Host, Step};
@@ -75,7 +74,7 @@ pub(super) fn follow(
 
 /// The hosts that any node orders for; `None` while a node's are unknown.
 fn wanted(catalog: &Catalog, peers: &Peers, own: Option<&Settings>) -> Option<Vec<String>> {
-    if catalog.format() < ACME_RENEWAL_FORMAT || catalog.acme().hosts.is_empty() {
+    if !catalog.can_serve() || catalog.acme().hosts.is_empty() {
         return None;
     }
     let mut all = own.map(Settings::patterns).unwrap_or_default();

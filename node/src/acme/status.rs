@@ -6,7 +6,6 @@ use pontoon_net::clock;
 use pontoon_net::tls::explain::date;
 use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_proto::admin as pb;
-use pontoon_proto::format::ACME_FORMAT;
 use pontoon_proto::peer::Warning;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::acme::{Acme, Host, Issued};
@@ -75,14 +74,6 @@ impl Settings {
 
     /// The hosts whose last order has failed, whose certificate has expired, or that can't be ordered for.
     pub fn warnings(&self, node: &str, catalog: &Catalog, front: &FrontendTls) -> Vec<Warning> {
-        if catalog.format() < ACME_FORMAT && catalog.format_supported() < ACME_FORMAT {
-            return vec![Warning {
-                what: format!("ACME certificates need the stored format {ACME_FORMAT}"),
-                cure: "upgrade all nodes, and remove cluster.max_format".to_owned(),
-                kind: Kind::Setting.into(),
-                ..Warning::default()
-            }];
-        }
         let acme = catalog.acme();
         let now = clock::unix_seconds();
         let never = Host::default();

@@ -50,8 +50,22 @@ impl Caller {
 }
 
 impl Context {
-    /// Accepts a request if its token has at least the role `least`. Logs requests that need more than a viewer's role.
+    /// Accepts a request if its token has at least the role `least`. One that needs more than a viewer's role also needs a format
+    /// at which this build serves.
     pub(super) async fn admit<T>(
+        &self,
+        request: &Request<T>,
+        least: Role,
+    ) -> Result<Caller, Status> {
+        let caller = self.admit_at_any_format(request, least).await?;
+        if least > Role::Viewer {
+            self.require_served_format().await?;
+        }
+        Ok(caller)
+    }
+
+    /// Checks only the role, for requests that read, or that help the format to rise. Logs those that need more than a viewer's role.
+    pub(super) async fn admit_at_any_format<T>(
         &self,
         request: &Request<T>,
         least: Role,

@@ -50,7 +50,7 @@ impl Context {
                 host: (*host).to_owned(),
                 step: Step::Renew,
             };
-            self.write_newer(&caller, command, host, false).await?;
+            self.write(&caller, command, host).await?;
             self.record(format!("renew the certificate for {host}"), host, &caller)
                 .await;
         }

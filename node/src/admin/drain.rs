@@ -116,12 +116,6 @@ impl Context {
             what,
             actor: caller.actor.clone(),
         };
-        if self.check_command(command.clone()).is_err() {
-            // Older builds can't read such an entry.
-            return tracing::warn!(
-                "the command is missing from the audit log, because the cluster is still being upgraded"
-            );
-        }
         let command = self.catalog().with_origin(command, caller.origin(target));
         let written = self.cluster.catalog().propose(command, GROUP_WAIT).await;
         match written.map(|written| written.reply) {

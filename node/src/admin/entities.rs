@@ -21,7 +21,7 @@ impl Context {
             value: u64::from(request.suspended),
             actor: caller.actor.clone(),
         };
-        let written = self.write_newer(&caller, command, &request.tenant, request.dry_run);
+        let written = self.write_or_check(&caller, command, &request.tenant, request.dry_run);
         self.tenant_written(written.await?, id)
     }
 
@@ -36,7 +36,7 @@ impl Context {
             name: request.name,
             actor: caller.actor.clone(),
         };
-        let written = self.write_newer(&caller, command, &request.id, request.dry_run);
+        let written = self.write_or_check(&caller, command, &request.id, request.dry_run);
         self.tenant_written(written.await?, id)
     }
 
@@ -51,7 +51,7 @@ impl Context {
             name: request.name,
             actor: caller.actor.clone(),
         };
-        let written = self.write_newer(&caller, command, &request.id, request.dry_run);
+        let written = self.write_or_check(&caller, command, &request.id, request.dry_run);
         self.function_written(written.await?, id)
     }
 
@@ -69,7 +69,7 @@ impl Context {
         self.check_command(command.clone())?;
         no_sessions(&format!("tenant {}", tenant.name), shown.sessions_now)?;
         let written = self
-            .write_newer(&caller, command, &shown.id, request.dry_run)
+            .write_or_check(&caller, command, &shown.id, request.dry_run)
             .await?;
         self.end_deleted_sessions().await;
         Ok(written.with(shown))
@@ -85,7 +85,7 @@ impl Context {
         let function = catalog.function(id);
         let function = function.ok_or_else(|| unknown("function", &request.id))?;
         let command = delete(Entity::Function(id), &caller);
-        let written = self.write_newer(&caller, command, &request.id, request.dry_run);
+        let written = self.write_or_check(&caller, command, &request.id, request.dry_run);
         Ok(written.await?.with(view::function(&catalog, function)))
     }
 
@@ -119,7 +119,7 @@ impl Context {
         no_sessions(&format!("version {id}"), shown.sessions_now)?;
         let command = delete(Entity::Version(id), &caller);
         let written = self
-            .write_newer(&caller, command, &request.id, request.dry_run)
+            .write_or_check(&caller, command, &request.id, request.dry_run)
             .await?;
         self.end_deleted_sessions().await;
         Ok(written.with(shown))

@@ -26,7 +26,7 @@ impl Context {
             actor: caller.actor.clone(),
         };
         let written = self
-            .write_newer(&caller, command, &id.to_string(), request.dry_run)
+            .write_or_check(&caller, command, &id.to_string(), request.dry_run)
             .await?;
         self.tenant_written(written, id)
     }

@@ -38,20 +38,14 @@ impl Context {
         };
         let admin = match key::check(secret) {
             Ok(KeyClass::Client) => None,
-            _ => Some(self.admit(&request, Role::Admin).await?),
+            _ => Some(self.admit_at_any_format(&request, Role::Admin).await?),
         };
-        self.newest_format().await;
         let catalog = self.cluster.catalog().read(GROUP_WAIT).await.map_err(|_| {
             Status::unavailable(format!(
                 "this node can't reach a leader of the catalog: {}",
                 self.advice()
             ))
         })?;
-        if is_local && catalog.format() < pontoon_proto::format::ADMIN_FORMAT {
-            return Err(Status::failed_precondition(
-                "until all nodes are upgraded, a link needs an admin key: give --endpoint and --token-file",
-            ));
-        }
         let key = catalog.key_by_hash(&hash);
         let now = clock::unix_seconds();
         let caller = match (&admin, key) {
@@ -65,6 +59,7 @@ impl Context {
                 ));
             }
         };
+        self.require_served_format().await?;
         let request = request.into_inner();
         let base = self.link_base.as_ref().ok_or_else(|| {
             Status::failed_precondition("links need a host name for each function: set clients.function_domain in the nodes' configuration")
@@ -90,7 +85,7 @@ impl Context {
         };
         check_subject(&subject)?;
         let function = function(&catalog, key.map(AsRef::as_ref), &request.function)?;
-        if base.orders_certificates && catalog.format() >= pontoon_proto::format::ACME_FORMAT {
+        if base.orders_certificates {
             self.await_certificate(base, function).await?;
         }
         let token = SessionToken {
@@ -103,8 +98,7 @@ impl Context {
             session: None,
         };
         if catalog.token_secret().is_none() {
-            self.write_newer(&caller, set_secret(None), "", false)
-                .await?;
+            self.write(&caller, set_secret(None), "").await?;
         }
         let secret = catalog
             .token_secret()
@@ -176,7 +170,7 @@ impl Context {
         dry_run: bool,
     ) -> Result<Response<pb::RotateTokenSecretReply>, Status> {
         let written = self
-            .write_newer(&caller, set_secret(Some(caller.actor.clone())), "", dry_run)
+            .write_or_check(&caller, set_secret(Some(caller.actor.clone())), "", dry_run)
             .await?;
         Ok(written.with(pb::RotateTokenSecretReply { rotated: !dry_run }))
     }

@@ -4,7 +4,6 @@ use super::Context;
 use super::rows::machine_name;
 use pontoon_ctl::findings::Kind;
 use pontoon_proto::admin as pb;
-use pontoon_proto::format::REMEMBERED_MODELS_FORMAT;
 use pontoon_proxy::health::{Departure, ModelHashes};
 use pontoon_raft::catalog::command::VersionState;
 use pontoon_raft::catalog::{Catalog, Models};
@@ -24,9 +23,7 @@ impl Context {
         let mut known = BTreeMap::new();
         let is_active = |Departure { machine, .. }: &&Departure| {
             let version = catalog.version(machine.version);
-            let can_forget = |models: &&Arc<Models>| {
-                models.only().is_empty() && catalog.format() >= REMEMBERED_MODELS_FORMAT
-            };
+            let can_forget = |models: &&Arc<Models>| models.only().is_empty();
             let models = catalog.models(machine.version).filter(can_forget);
             version.is_some_and(|version| version.state == VersionState::Active)
                 && models.is_none_or(|models| {

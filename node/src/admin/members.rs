@@ -1,7 +1,6 @@
 //! Admin requests that configure or recover regions, and that pause or resume the autopilot.
 
 use super::access::Caller;
-use super::write::Written;
 use super::{Context, GROUP_WAIT, view};
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::NodeId;
@@ -151,21 +150,6 @@ impl Context {
         let written = self.write_or_check(&caller, command, "autopilot", request.dry_run);
         let written = written.await?;
         Ok(written.with(self.show_cluster()))
-    }
-
-    /// Writes a command, or for a dry run only checks it.
-    pub(super) async fn write_or_check(
-        &self,
-        caller: &Caller,
-        command: Command,
-        target: &str,
-        dry_run: bool,
-    ) -> Result<Written, Status> {
-        if dry_run {
-            self.check_command(command)?;
-            return Ok(Written::default());
-        }
-        self.write(caller, command, target).await
     }
 
     pub(super) async fn change_region(

@@ -31,6 +31,7 @@ mod lost_machines;
 mod members;
 mod names;
 mod node_warnings;
+mod old_format;
 mod read;
 mod removal;
 mod routes;
@@ -56,6 +57,7 @@ pub(crate) use backup::save;
 pub use functions::FunctionStatus;
 pub(crate) use functions::function_statuses;
 pub(crate) use key_notes::rejected_sidecars;
+pub(crate) use old_format::upgrade_advice;
 pub(crate) use read::show_session;
 pub(crate) use rows::Rows as StatusRows;
 pub use socket::Socket;
@@ -136,8 +138,6 @@ pub struct Context {
     pub stale: Arc<dyn Fn() -> Option<&'static str> + Send + Sync>,
     /// Whether identity providers may use plaintext beyond loopback.
     pub clear_text: bool,
-    /// How long a write may wait for the entry format to rise, as in the first seconds of a cluster.
-    pub format_wait: Duration,
     /// The address of links; `None` without `clients.function_domain`.
     pub link_base: Option<pontoon_proxy::auth::session_token::LinkBase>,
     /// How clients reach the nodes.

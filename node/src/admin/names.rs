@@ -1,14 +1,10 @@
-//! Admin API helpers for named sessions: resolves a session's name to its id, and releases the lock that ties a function's
-//! named sessions to one region before format 9.
+//! Resolves a session's name to its id, for the admin API.
 
-use super::{Context, GROUP_WAIT};
+use super::Context;
 use pontoon_proto::admin as pb;
-use pontoon_proto::format::CLAIMS_FORMAT;
-use pontoon_proto::id::{FunctionId, RequestId};
+use pontoon_proto::id::RequestId;
 use pontoon_proto::peer::ClosesRequest;
-use pontoon_raft::catalog::command::Command;
 use pontoon_raft::directory::Session;
-use pontoon_raft::directory::command::{self as directory, Reply};
 use tonic::Status;
 
 /// The maximum number of ids in the error for an ambiguous name.
@@ -67,40 +63,5 @@ impl Context {
         last.and_then(|ended| RequestId::from_slice(&ended.request_id)).ok_or_else(|| {
             Status::invalid_argument("request_id is not a UUID, and no current or recent session has this name: see `pontoon session list`")
         })
-    }
-
-    /// The command that releases the names of a function from their region, if there are none. Unless this is a dry run,
-    /// that region rejects new names from now on, so the command must be written (H-43).
-    pub(super) async fn release_names(
-        &self,
-        function: FunctionId,
-        dry_run: bool,
-    ) -> Result<Option<Command>, Status> {
-        let catalog = self.catalog();
-        let Some(lock) = catalog
-            .name_region(function)
-            .filter(|_| catalog.format() < CLAIMS_FORMAT)
-        else {
-            return Ok(None);
-        };
-        let unavailable = || {
-            Status::unavailable(
-                "the region of this function's named sessions did not respond, and may reject new ones until you repeat this command",
-            )
-        };
-        let group = self.cluster.region(lock.region).ok_or_else(unavailable)?;
-        let epoch = lock.epoch;
-        let is_released = if dry_run {
-            !group.state().has_names(function)
-        } else {
-            let retired = group
-                .propose(
-                    directory::Command::RetireNames { function, epoch },
-                    GROUP_WAIT,
-                )
-                .await;
-            retired.map_err(|_| unavailable())?.reply == Reply::Done
-        };
-        Ok(is_released.then_some(Command::UnlockNames { function, epoch }))
     }
 }

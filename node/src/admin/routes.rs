@@ -4,16 +4,11 @@ use super::access::Caller;
 use super::read::parse;
 use super::write::{Written, unknown};
 use super::{Context, view};
-use pontoon_net::clock;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::FunctionId;
 use pontoon_raft::catalog::command::Command;
 
-use std::time::Duration;
 use tonic::{Response, Status};
-
-/// The interval at which a write checks whether the entry format has risen.
-const FORMAT_PAUSE: Duration = Duration::from_millis(50);
 
 impl Context {
     pub(super) async fn set_weights(
@@ -34,7 +29,7 @@ impl Context {
             weights: weights.collect::<Result<_, Status>>()?,
             actor: caller.actor.clone(),
         };
-        let written = self.write_newer(&caller, command, &request.function_id, request.dry_run);
+        let written = self.write_or_check(&caller, command, &request.function_id, request.dry_run);
         self.function_written(written.await?, id)
     }
 
@@ -50,7 +45,7 @@ impl Context {
             shared: request.shared,
             actor: caller.actor.clone(),
         };
-        let written = self.write_newer(&caller, command, &request.function_id, request.dry_run);
+        let written = self.write_or_check(&caller, command, &request.function_id, request.dry_run);
         self.function_written(written.await?, id)
     }
 
@@ -66,7 +61,7 @@ impl Context {
             present: request.present,
             actor: caller.actor.clone(),
         };
-        let written = self.write_newer(&caller, command, &request.function_id, request.dry_run);
+        let written = self.write_or_check(&caller, command, &request.function_id, request.dry_run);
         self.function_written(written.await?, id)
     }
 
@@ -80,35 +75,5 @@ impl Context {
         let function = catalog.function(id);
         let function = function.ok_or_else(|| unknown("function", &id.to_string()))?;
         Ok(written.with(view::function(&catalog, function)))
-    }
-
-    /// Waits while the entry format rises, as in the first seconds of a cluster.
-    pub(super) async fn newest_format(&self) {
-        let deadline = clock::now() + self.format_wait;
-        while clock::now() < deadline {
-            let catalog = self.catalog();
-            if catalog.format_supported() <= catalog.format() {
-                return;
-            }
-            tokio::time::sleep(FORMAT_PAUSE).await;
-        }
-    }
-
-    /// Writes a command that older entry formats don't support.
-    pub(super) async fn write_newer(
-        &self,
-        caller: &Caller,
-        command: Command,
-        target: &str,
-        dry_run: bool,
-    ) -> Result<Written, Status> {
-        self.newest_format().await;
-        // Check first, because an older build must not find this command in its log. The format never decreases, so the check
-        // stays valid.
-        self.check_command(command.clone())?;
-        if dry_run {
-            return Ok(Written::default());
-        }
-        self.write(caller, command, target).await
     }
 }

@@ -5,12 +5,10 @@ use futures::FutureExt as _;
 use pontoon_net::{clock, socket, tasks};
 use pontoon_proto::admin as pb;
 use pontoon_proto::admin::admin_client::AdminClient;
-use pontoon_proto::format::SHARES_FORMAT;
 use pontoon_proto::id::{FunctionId, NodeBoot, NodeId, RegionId, TenantId, VersionId, WorkerId};
 use pontoon_proto::key::{self, KeyClass};
 use pontoon_proto::peer::{Closed, ClosesReply, ClosesRequest};
 use pontoon_proxy::peer::LocalNode;
-use pontoon_raft::catalog::command::{self as catalog};
 use pontoon_raft::directory::command::{Command, EndReason, Open, Reply};
 use pontoon_raft::machine::Machine as _;
 use tonic::Code;
@@ -61,7 +59,6 @@ impl World {
             bootstrap: Some(key::hash(BOOTSTRAP)),
             stale: Arc::new(|| None),
             clear_text: false,
-            format_wait: Duration::ZERO,
             link_base: None,
             access: Arc::new(|_| Default::default()),
             acme: None,
@@ -315,14 +312,6 @@ async fn a_function_is_shared_by_an_admin_and_listed_for_its_guest() {
         shared,
         dry_run,
     };
-    let early = root.set_share(share("guest", true, false)).await;
-    let early = early.unwrap_err();
-    assert_eq!(early.code(), Code::FailedPrecondition, "{early}");
-    let group = world.cluster.catalog();
-    let format = SHARES_FORMAT;
-    let raised = group.propose(catalog::Command::RaiseFormat { format }, WITHIN);
-    let raised = raised.await.unwrap();
-    group.applied_at_least(raised.index, WITHIN).await.unwrap();
     let dry = root.set_share(share("guest", true, true)).await;
     assert_eq!(dry.unwrap().into_inner().shared_with, Vec::<String>::new());
     let listed = async |root: &mut Client| {

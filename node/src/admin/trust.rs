@@ -65,11 +65,10 @@ impl Context {
             };
             command = Command::All(vec![command, rules]);
         }
-        self.newest_format().await;
         // The response shows the result also on a dry run.
         let catalog = self.check_command(command.clone())?;
         let written = self
-            .write_newer(&caller, command, &request.tenant, request.dry_run)
+            .write_or_check(&caller, command, &request.tenant, request.dry_run)
             .await?;
         let mut trust = view(&catalog, &party, tenant);
         if request.trusted && !trust.issuer.is_empty() {

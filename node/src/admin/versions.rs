@@ -5,7 +5,7 @@ use super::Context;
 use super::access::Caller;
 use super::read::{parse, parse_or_none};
 use super::version_settings::{self, from_message, limit_change};
-use super::write::{atomic, unknown};
+use super::write::atomic;
 use pontoon_net::random;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{FunctionId, VersionId};
@@ -76,37 +76,13 @@ impl Context {
         dry_run: bool,
     ) -> Result<Response<pb::Version>, Status> {
         let id = self.version_named("id", target)?;
-        let moves = change.regions.is_some();
         let catalog = self.catalog();
         let commands = change
             .commands(id, &catalog, &caller.actor)
             .map_err(|error| spec_error(&catalog, error))?;
-        let mut commands: Vec<Command> = commands.into_iter().map(|(_, command)| command).collect();
-        if moves {
-            let version = catalog
-                .version(id)
-                .ok_or_else(|| unknown("version", target))?;
-            commands = self
-                .with_names_released(version.function, commands, dry_run)
-                .await?;
-        }
-        let written = self.write_newer(&caller, atomic(commands), target, dry_run);
+        let commands = commands.into_iter().map(|(_, command)| command).collect();
+        let written = self.write_or_check(&caller, atomic(commands), target, dry_run);
         self.version_written(written.await?, id)
-    }
-
-    /// Precedes a change of regions with the release of the function's names, if it has no named sessions.
-    async fn with_names_released(
-        &self,
-        function: FunctionId,
-        commands: Vec<Command>,
-        dry_run: bool,
-    ) -> Result<Vec<Command>, Status> {
-        let after =
-            |release: Option<Command>| release.into_iter().chain(commands.clone()).collect();
-        // An invalid request must fail before the names are retired.
-        self.newest_format().await;
-        self.check_command(atomic(after(self.release_names(function, true).await?)))?;
-        Ok(after(self.release_names(function, dry_run).await?))
     }
 
     pub(super) async fn update_version(
@@ -159,7 +135,7 @@ impl Context {
                 model: request.model.clone(),
                 actor: caller.actor.clone(),
             };
-            let written = self.write_newer(&caller, command, &request.id, request.dry_run);
+            let written = self.write_or_check(&caller, command, &request.id, request.dry_run);
             reply = Ok(self.version_written(written.await?, version)?);
         }
         reply

@@ -145,7 +145,7 @@ fn unattended_hold(catalog: &Catalog, responding: &[(&str, NodeState)]) -> Optio
     let holders = Vec::from_iter(holders.map(|node| &*node.name));
     let is_unattended =
         !holders.is_empty() && responding.iter().all(|(name, _)| !holders.contains(name));
-    (format < FORMAT && is_unattended).then(|| pb::Warning {
+    (catalog.can_serve() && format < FORMAT && is_unattended).then(|| pb::Warning {
         what: format!("only {} holds the stored format at {format}, so its replacement or removal makes a rollback impossible", holders.join(", ")),
         cure: format!("to keep that option, first set cluster.max_format = {format} on another node"),
         kind: Kind::Setting.into(),

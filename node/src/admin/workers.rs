@@ -7,7 +7,6 @@ use super::{Context, GROUP_WAIT, view};
 use futures::future::join_all;
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
-use pontoon_proto::format::ACCESS_FORMAT;
 use pontoon_proto::id::{KeyId, VersionId, WorkerId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::KeyKind;
@@ -186,12 +185,7 @@ impl Context {
         });
         let (group, worker, valid_key_ids) = found.ok_or_else(|| unknown("worker", &request.id))?;
         if !request.dry_run {
-            let command = if catalog.format() >= ACCESS_FORMAT {
-                Command::EvictWorker { worker: id }
-            } else {
-                // During an upgrade, calls without sessions that are in flight finish.
-                Command::WorkerDead { worker: id }
-            };
+            let command = Command::EvictWorker { worker: id };
             let proposed = group.propose(command, GROUP_WAIT).await.map_err(|_| {
                 Status::unavailable(format!(
                     "the group of region {} did not respond, so the worker may or may not be evicted: see `pontoon worker list`, and retry",

@@ -82,10 +82,6 @@ impl Context {
                 "expires_unix is in the past: give a future time in seconds since 1970, or 0 for never",
             ));
         }
-        if class == KeyClass::Admin {
-            // Older formats audit every role as admin.
-            self.newest_format().await;
-        }
         let secret = key::mint(class, random::bytes());
         let spec = KeySpec {
             subject: request.subject,
@@ -145,17 +141,30 @@ impl Context {
         Ok(written.with(view::key(&catalog, key)))
     }
 
-    /// Creates a record with its settings. One without any needs only one command, which every format has.
+    /// Creates a record with its settings.
     pub(super) async fn create(
         &self,
         caller: &Caller,
         commands: Vec<(&str, Command)>,
         id: &str,
     ) -> Result<Written, Status> {
-        match atomic(commands.into_iter().map(|(_, command)| command).collect()) {
-            all @ Command::All(_) => self.write_newer(caller, all, id, false).await,
-            only => self.write(caller, only, id).await,
+        let commands = commands.into_iter().map(|(_, command)| command);
+        self.write(caller, atomic(commands.collect()), id).await
+    }
+
+    /// Writes a command, or for a dry run only checks it.
+    pub(super) async fn write_or_check(
+        &self,
+        caller: &Caller,
+        command: Command,
+        target: &str,
+        dry_run: bool,
+    ) -> Result<Written, Status> {
+        if dry_run {
+            self.check_command(command)?;
+            return Ok(Written::default());
         }
+        self.write(caller, command, target).await
     }
 
     /// Proposes a command to the catalog, and waits until all responsive nodes have applied it. `target` is the id or name of

@@ -1,7 +1,7 @@
 //! Collects the node's state for the ops port: readiness, Raft groups, workers, versions and disk usage.
 
 use super::parts::Parts;
-use super::{client_probes, resources, warnings};
+use super::{client_probes, old_format, resources, warnings};
 use crate::admin::{function_statuses, rejected_sidecars};
 use crate::dns;
 use crate::ops::Sources;
@@ -18,6 +18,7 @@ use pontoon_net::tls::explain;
 use pontoon_proto::id::{NodeId, VersionId};
 use pontoon_proto::peer::{NodeState, node_state};
 use pontoon_proxy::auth::nvcf::Expiry;
+use pontoon_proxy::call::CatalogReplica as _;
 use pontoon_proxy::peer::{Counted, Peers};
 use pontoon_proxy::telemetry::traffic::function_labels;
 use pontoon_raft::catalog::Catalog;
@@ -177,6 +178,7 @@ fn trouble(parts: &Parts) -> impl Fn() -> Option<String> + Send + Sync + 'static
     let tls = parts.peers.tls().cloned();
     let freshness = parts.replicas.freshness.clone();
     let authority = parts.authority.clone();
+    let cluster = parts.cluster.clone();
     move || {
         let expired = || {
             let until = tls.as_ref().filter(|tls| tls.has_expired())?.expiry().node;
@@ -185,7 +187,7 @@ fn trouble(parts: &Parts) -> impl Fn() -> Option<String> + Send + Sync + 'static
                 explain::date(until)
             ))
         };
-        let stale = || freshness.trouble();
+        let stale = || old_format::trouble(&cluster).or_else(|| freshness.trouble());
         let token = || match authority.as_ref()?.expiry()? {
             Expiry::Soon(_) => None,
             Expiry::Past(at) => Some(format!(
@@ -214,7 +216,7 @@ fn facts(parts: &Parts, draining: Draining, counted: bool) -> Arc<dyn Fn() -> Fa
     let peers = parts.peers.clone();
     let members = parts.config.members.clone();
     let listening = parts.listening.clone();
-    let freshness = parts.replicas.freshness.clone();
+    let replicas = parts.replicas.clone();
     let began = clock::now();
     Arc::new(move || {
         let catalog = cluster.catalog().state();
@@ -226,7 +228,7 @@ fn facts(parts: &Parts, draining: Draining, counted: bool) -> Arc<dyn Fn() -> Fa
             listening: draining || listening.load(Ordering::Relaxed),
             age: began.elapsed(),
             founding: cluster.catalog().state().members().next().is_none(),
-            stale: freshness.stale(),
+            stale: replicas.stale(),
             is_expired: peers.tls().is_some_and(|tls| tls.has_expired()),
             draining,
             groups: groups(&cluster, &peers, &catalog, counted),

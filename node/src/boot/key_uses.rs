@@ -1,7 +1,6 @@
 //! Periodically records in the catalog when each API key was last used.
 
 use pontoon_net::clock;
-use pontoon_proto::format::SETTINGS_FORMAT;
 use pontoon_proto::id::KeyId;
 use pontoon_proxy::auth::key_uses::KeyUses;
 use pontoon_raft::catalog::Catalog;
@@ -42,7 +41,7 @@ pub(super) async fn flush(cluster: &Cluster, uses: &KeyUses) {
 
 async fn record(cluster: &Cluster, uses: &KeyUses) {
     let catalog = cluster.catalog().state();
-    if catalog.format() < SETTINGS_FORMAT {
+    if !catalog.can_serve() {
         return;
     }
     let now = clock::unix_seconds();

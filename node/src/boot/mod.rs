@@ -4,7 +4,8 @@
 //! data directory its number, `wiring` connects the `parts`, `registration` maintains the catalog's record of this node, and
 //! `addresses` finds initial members that have moved. `facts` is the data of the ops port. `drain` ends the node's work, for
 //! one of the reasons in `exit` and `lost_disk`. `lost_sessions` recovers the directory of a cluster's only node, and [`recovery`]
-//! is a command for a stopped node. `isolation` and `absences` decide when clients should use another region.
+//! is a command for a stopped node. `isolation` and `absences` decide when clients should use another region, and `freshness` and
+//! `old_format` when this node must reject them.
 
 mod absences;
 mod addresses;
@@ -26,6 +27,7 @@ mod lost_disk;
 mod lost_sessions;
 mod memory;
 mod node;
+mod old_format;
 mod parts;
 pub mod recovery;
 mod registration;

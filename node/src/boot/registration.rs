@@ -7,7 +7,6 @@ use super::removal::{self, Removal, RemovalReason, out_of_date};
 use crate::admin;
 use crate::config::Config;
 use pontoon_net::{clock, random};
-use pontoon_proto::format::ACCESS_FORMAT;
 use pontoon_proto::id::NodeBoot;
 use pontoon_proxy::peer::Peers;
 use pontoon_raft::catalog::Catalog;
@@ -110,7 +109,7 @@ async fn follow_catalog(config: &Config, cluster: &Cluster, peers: &Peers) -> Ar
 
 /// Gives the catalog its incarnation if it has none. The first proposal of any node counts, and the next round retries.
 async fn propose_incarnation(state: &Catalog, cluster: &Cluster) {
-    if state.format() >= ACCESS_FORMAT && state.incarnation().is_none() {
+    if state.can_serve() && state.incarnation().is_none() {
         let incarnation = Incarnation {
             id: random::bytes(),
             unix_ms: clock::unix_ms(),

@@ -1,12 +1,11 @@
 //! Gives the proxy access to this node's replicas of the catalog and the directories, by implementing its traits.
 
 use super::freshness::Freshness;
-use super::isolation;
+use super::{isolation, old_format};
 use crate::dns::Isolation;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use pontoon_net::clock;
-use pontoon_proto::format::ACCESS_FORMAT;
 use pontoon_proto::id::{KeyId, NodeBoot, NodeId, RegionId, VersionId};
 use pontoon_proto::key;
 use pontoon_proto::worker as pb;
@@ -77,16 +76,18 @@ impl Replicas {
         }))
     }
 
-    /// Waits for the catalog incarnation if the cluster is about to record one, as in its first seconds and at the end
-    /// of an upgrade. A sidecar that attached just before would not know which cluster its sessions belong to.
-    async fn await_incarnation(&self) {
+    /// Returns whether sidecars may attach. Waits if the catalog is about to get its format or its incarnation, as in a cluster's
+    /// first moments: a sidecar that attached before would not know which cluster its sessions belong to.
+    async fn await_incarnation(&self) -> bool {
         let catalog = self.cluster.catalog();
         let mut changed = catalog.changed();
-        let is_settled = |_: &u64| {
+        let is_ready = || {
             let state = catalog.state();
-            state.incarnation().is_some() || state.format_supported() < ACCESS_FORMAT
+            state.can_serve() && state.incarnation().is_some()
         };
-        let _or_later = tokio::time::timeout(READ_WAIT, changed.wait_for(is_settled)).await;
+        let is_decided = |_: &u64| is_ready() || old_format::trouble(&self.cluster).is_some();
+        let _or_late = tokio::time::timeout(READ_WAIT, changed.wait_for(is_decided)).await;
+        is_ready()
     }
 }
 
@@ -100,8 +101,7 @@ impl Directories for Replicas {
         if key::check(secret).is_err() {
             return Err(KeyRejection::Key);
         }
-        self.await_incarnation().await;
-        if self.freshness.stale().is_some() {
+        if !self.await_incarnation().await || self.freshness.stale().is_some() {
             return Err(KeyRejection::Unavailable);
         }
         if let Some(Ok(grant)) = self.grant(&self.cluster.catalog().state(), secret) {
@@ -298,7 +298,7 @@ impl CatalogReplica for Replicas {
     }
 
     fn stale(&self) -> Option<&'static str> {
-        self.freshness.stale()
+        old_format::rejection(&self.cluster).or_else(|| self.freshness.stale())
     }
 
     fn is_connected(&self) -> bool {

@@ -6,7 +6,7 @@ use super::freshness::Freshness;
 use super::listeners::Listeners;
 use super::parts::{Clients, Parts};
 use super::replicas::Replicas;
-use super::{clients, diagnosis, dns, facts, joining, key_uses, memory};
+use super::{clients, diagnosis, dns, facts, joining, key_uses, memory, old_format};
 use crate::config::Config;
 use crate::ops::Sources;
 use crate::ops::console::Console;
@@ -65,6 +65,8 @@ impl Parts {
         let counters = Arc::new(Counters::new(peers.traffic().clone()));
         let freshness = Freshness::new(cluster.clone(), config.credentials_without_quorum);
         tasks::spawn(Kind::Critical, "freshness", freshness.clone().watch());
+        let logging = old_format::log_until_served(cluster.clone());
+        tasks::spawn(Kind::Worker, "old format", logging);
         let replicas = Replicas {
             cluster: cluster.clone(),
             key_uses: counters.key_uses.clone(),
@@ -247,7 +249,6 @@ impl Parts {
                 Arc::new(move || freshness.stale())
             },
             clear_text: self.config.clear_text,
-            format_wait: Duration::from_secs(10),
         };
         let console = Console::new(operators.clone(), self.config.on_loopback);
         let sources = facts::sources(self, draining.clone(), &switch, questions, console);

@@ -39,7 +39,7 @@ fn full() -> Raw {
                 name: "b".into(),
                 peer: "y:1".into(),
             }],
-            max_format: Some(7),
+            max_format: Some(pontoon_proto::format::MIN_SERVED_FORMAT),
             withdraw_without_quorum: Some(true),
             probe_client_addresses: Some(true),
         },

@@ -2,6 +2,7 @@
 
 use super::raw::Raw;
 use super::{ConfigError, bad};
+use pontoon_proto::format::MIN_SERVED_FORMAT;
 
 /// One number: its key and value, its range, and what breaks below and above.
 struct Number {
@@ -196,9 +197,9 @@ fn numbers(raw: &Raw) -> [Number; 19] {
         Number {
             key: "cluster.max_format",
             value: u64::from(raw.cluster.max_format.unwrap_or(u16::MAX)),
-            min: 7,
+            min: u64::from(MIN_SERVED_FORMAT),
             max: u64::from(u16::MAX),
-            below: "only a rollback to 0.3.0, which has format 7, or later is supported",
+            below: "this release serves no older format: remove the setting from all nodes, and let the last release raise the format first (see docs/upgrading.md)",
             above: "formats have 16 bits",
         },
     ]

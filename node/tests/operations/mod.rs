@@ -1,6 +1,6 @@
 //! Tests of operator tasks that need real processes, TLS or third-party programs. `node/sim/tests/admin` has the others.
 //!
-//! * Starting clusters: [`starts`], [`getting_started`], [`guides`], and [`released`] with the data of older builds.
+//! * Starting clusters: [`starts`], [`getting_started`], [`guides`], and [`released`] and [`old_format`] with the data of older builds.
 //! * The command line: [`cli`], [`publish`], [`reports`], [`bad_input`], [`parser_memory`].
 //! * Observability: [`bad_day`], [`console`], [`metrics`], [`prometheus`], [`traces`], [`secrets`].
 //! * TLS: [`tls`], [`listener`], [`public_server`].
@@ -15,6 +15,7 @@ mod getting_started;
 mod guides;
 mod listener;
 mod metrics;
+mod old_format;
 mod parser_memory;
 mod prometheus;
 mod public_server;

@@ -47,10 +47,6 @@ pub fn start(folder: &Path, settings: &[Settings]) -> Vec<Member> {
     for node in &nodes {
         await_readiness(node, 200);
     }
-    wait::until(WITHIN, "the format supports stateless versions", || {
-        let shown = nodes[0].ask(ADMIN_TOKEN, &["cluster", "show"])?;
-        (shown["format"].as_u64() >= Some(6)).then_some(())
-    });
     if nodes.len() == 3 {
         await_three_voters(&nodes[0]);
     }

@@ -22,7 +22,6 @@ use crate::placement::{self, Distance, NodeLocation};
 use hysteresis::Hysteresis;
 use plan::{NodeView, Step, View};
 use pontoon_host::clock;
-use pontoon_proto::format::FAR_TIMING_FORMAT;
 use pontoon_proto::id::{GroupId, NodeId};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -245,9 +244,8 @@ fn see<M: Machine>(
     let others = voters.iter().filter(|node| **node != core.me);
     let distances = Vec::from_iter(others.map(|node| Some((context.distance)(*node)?.time)));
     let suitable_timing = timing::fits_far(&farthest, target.profile)
-        .filter(|_| state.format() >= FAR_TIMING_FORMAT)
         .or_else(|| timing::fits(&distances, target.profile))
-        .filter(|_| !context.fixed);
+        .filter(|_| !context.fixed && state.can_serve());
     let profile = if context.fixed {
         group.profile()
     } else {

@@ -125,7 +125,7 @@ impl View {
             let seat = self.nodes.get(&node);
             let seat = seat.filter(|seat| seat.status == NodeStatus::Member);
             let heard = seat.and_then(|seat| seat.heartbeat);
-            // A distant voter may have taken `far` by itself, which an older format can't record.
+            // A distant voter may have taken `far` by itself, before the catalog has recorded that.
             let is_distant = seat.and_then(|seat| seat.farthest) > Some(WAN_MAX);
             let may_stay =
                 |profile| profile == self.profile || profile == TimingProfile::Far && is_distant;

@@ -1,5 +1,5 @@
 //! Cluster bootstrap: derives the catalog's initial voters and the initial regions from the list of initial members, and
-//! proposes those regions to the catalog.
+//! proposes the first format and those regions to the catalog.
 
 use super::replica::DesiredGroup;
 use super::{Inner, Member, StartError};
@@ -8,6 +8,7 @@ use crate::catalog::recovery::FOUNDED;
 use crate::maps::SortedMap;
 use crate::member::{Survive, TimingProfile};
 use crate::placement::{self, NodeLocation};
+use pontoon_proto::format::MIN_SERVED_FORMAT;
 use pontoon_proto::id::{GroupId, RegionId};
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -114,6 +115,14 @@ pub(super) async fn run(inner: Weak<Inner>) {
         }
         let mut was_refused = false;
         if inner.catalog.leads() {
+            if !state.can_serve() {
+                // No directory starts below this format, and the autopilot raises it only after a node has registered.
+                let format = MIN_SERVED_FORMAT;
+                let raised = inner
+                    .catalog
+                    .propose(Command::RaiseFormat { format }, WITHIN);
+                let _or_by_autopilot = raised.await;
+            }
             for region in unborn {
                 let name = region.name.clone();
                 let number = region.number;

@@ -34,7 +34,8 @@ pub(super) async fn follow(inner: Weak<Inner>) {
         format.fetch_max(state.format(), Ordering::AcqRel);
         let known_nodes: Vec<NodeId> = inner.wanted_peers().into_iter().collect();
         inner.keeper.known_nodes.store(Arc::new(known_nodes));
-        for region in state.all_regions() {
+        // This build can't write a directory's commands in the older formats.
+        for region in state.all_regions().filter(|_| state.can_serve()) {
             let followed = inner.follow_region(region).await;
             report(&mut failing, region, followed);
         }

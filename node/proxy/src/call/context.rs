@@ -107,7 +107,8 @@ pub trait CatalogReplica: Send + Sync + 'static {
     /// The replica's current state, which may lag behind the leader.
     fn state(&self) -> Arc<Catalog>;
 
-    /// The reason why the replica must not accept credentials at present, if any: it may lack a revocation.
+    /// The reason why the replica must not accept credentials at present, if any: it may lack a revocation, or its format is
+    /// too old.
     fn stale(&self) -> Option<&'static str>;
 
     /// Whether clients should prefer other regions, because this node has no quorum and they probably have one (O-DNS-1).

@@ -4,7 +4,7 @@ use crate::calls::session_tokens::mint;
 use crate::calls::support::{
     App, Fixture, HOLD, Llm, ONE_NODE, Ollama, Pull, Reply, any_version, bearer_only,
 };
-use pontoon_sim::{Cluster, Function, millis, run, secs};
+use pontoon_sim::{Function, millis, run, secs};
 use serde_json::{Value, json};
 
 const AUTO: [&str; 6] = ["--api", "openai", "--models", "auto", "--slots", "1"];
@@ -456,23 +456,10 @@ fn c_mod_8_unknown_name_reaches_the_server_that_replaces_the_last_one() {
 
 /// Proves C-KEY-8c.
 #[test]
-fn c_key_8_inference_allows_the_routes_of_a_guest_on_openai_versions_from_format_10() {
+fn c_key_8_inference_allows_the_routes_of_a_guest_on_openai_versions() {
     run(async |sim| {
-        let cluster = Cluster::new(&sim, &ONE_NODE);
-        let node = cluster.nodes()[0].clone();
-        node.set("cluster.max_format", 9);
-        let fixture = Fixture::start_configured(cluster).await;
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let llm = fixture.create("llm", &AUTO).await;
-        let keys = fixture.admin(&["key", "list"]).await;
-        let error = fixture
-            .admin_error(&["key", "create", "--tenant", "llm", "--allow", "inference"])
-            .await;
-        assert!(error.contains("format"), "{error}");
-        assert_eq!(fixture.admin(&["key", "list"]).await, keys);
-        node.stop().await;
-        node.set("cluster.max_format", 10);
-        fixture.cluster.start_all().await;
-
         Llm::attach(&fixture, &llm, "a", &["org/small"]).await;
         let app = fixture.create_sibling(&llm, "app", &[]).await;
         App::attach(&fixture, &app, "app").await;

@@ -196,63 +196,6 @@ fn c_nam_2_name_is_per_tenant_and_on_private_versions_per_owner() {
 }
 
 #[test]
-fn c_err_24_h_43_format_8_fixes_the_region_of_names_and_they_survive_its_rise() {
-    run(async |sim| {
-        let cluster = Cluster::new(&sim, &Cluster::THREE_REGIONS);
-        let held = cluster.nodes()[2].clone();
-        held.set("cluster.max_format", 8);
-        let fixture = Fixture::start_configured(cluster).await;
-        let function = fixture.create("rooms", &ROOMS).await;
-        for region in ["us-east", "us-west"] {
-            App::attach_in(&fixture, &function, region, region).await;
-        }
-        let regions = |region| ["version", "regions", &function.version, region];
-        fixture.admin(&regions("--home")).await;
-        let several = "named sessions need a function in one region: see `pontoon version regions`";
-        enter(&fixture, 0, &function, "room")
-            .await
-            .assert_error(400, several);
-        for (region, other) in [
-            ("us-west", "us-east"),
-            ("us-east", "us-west"),
-            ("us-west", "--home"),
-        ] {
-            fixture.admin(&regions(region)).await;
-            let reply = enter(&fixture, 2, &function, "room").await;
-            assert_eq!(reply.json()["worker"], region);
-            assert!(
-                fixture
-                    .admin_error(&regions(other))
-                    .await
-                    .contains("has named sessions in region")
-            );
-            // Wider limits leave the names where they are.
-            fixture.admin(&regions("--any")).await;
-            for node in 0..3 {
-                assert_eq!(
-                    enter(&fixture, node, &function, "room").await.id(),
-                    reply.id()
-                );
-            }
-            fixture.end_session(&reply.id()).await;
-        }
-        let before = enter(&fixture, 0, &function, "room").await.id();
-        held.stop().await;
-        held.set("cluster.max_format", 9);
-        fixture.cluster.start_all().await;
-        fixture.admin(&regions("--home")).await;
-        sim.advance(secs(1)).await;
-        for (node, region) in ["us-east", "us-west"].into_iter().enumerate() {
-            assert_eq!(enter(&fixture, node, &function, "room").await.id(), before);
-            assert_eq!(
-                enter(&fixture, node, &function, region).await.json()["worker"],
-                region
-            );
-        }
-    });
-}
-
-#[test]
 fn c_nam_3_names_open_elsewhere_after_the_loss_of_their_region() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &Cluster::THREE_REGIONS).await;

@@ -294,11 +294,10 @@ fn o_div_1_majority_elects_its_own_leader_if_a_newer_copy_contradicts_it() {
 }
 
 #[test]
-fn o_div_1_upgrade_and_snapshots_raise_no_alarm() {
+fn o_div_1_restarts_and_snapshots_raise_no_alarm() {
     run(async |sim| {
         let cluster = Cluster::new(&sim, &Cluster::ONE_REGION);
         cluster
-            .set("cluster.max_format", 9)
             .nodes()
             .iter()
             .for_each(|node| node.set_snapshot_every(8));
@@ -307,7 +306,7 @@ fn o_div_1_upgrade_and_snapshots_raise_no_alarm() {
 
         for _ in 0..2 {
             for node in cluster.nodes() {
-                node.set("cluster.max_format", 10).stop().await;
+                node.stop().await;
                 let other = cluster.leader("catalog").await;
                 for _ in 0..12 {
                     create_key(&other, &setup.function).await;

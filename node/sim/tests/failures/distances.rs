@@ -1,6 +1,6 @@
 //! Tests of voters that are far apart: groups keep their leaders up to 400 ms, and health names a pair beyond that (O-FAR-1).
 
-use crate::failures::groups::{self, number};
+use crate::failures::groups::{self};
 use crate::failures::setup::Setup;
 use pontoon_sim::{Cluster, Node, Sim, millis, run, secs};
 
@@ -96,20 +96,12 @@ fn o_far_1_groups_switch_within_20_s_if_a_route_becomes_slow() {
 }
 
 #[test]
-fn o_far_1_cluster_starts_with_all_voters_400_ms_apart_even_in_an_older_format() {
+fn o_far_1_cluster_starts_with_all_voters_400_ms_apart() {
     run(async |sim| {
         let cluster = configure(&sim, [400; 3]);
-        cluster.set("cluster.max_format", 11);
         let setup = start(&cluster).await;
         sim.advance(secs(15)).await;
         assert_stable(&setup).await;
-        // Release 0.7.0 could not read that timing.
-        let regions = cluster.admin(&["region", "list"]).await;
-        assert!(!regions.to_string().contains("far"), "{regions}");
-        assert_eq!(
-            number(&cluster.admin(&["cluster", "show"]).await["format"]),
-            11
-        );
     });
 }
 

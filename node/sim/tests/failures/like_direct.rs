@@ -43,25 +43,21 @@ fn c_lsn_4_idle_connection_stays_open_while_its_pinned_session_keeps_its_slot() 
 /// Proves C-SCH-2c.
 #[test]
 fn c_sch_2_monitor_preempts_its_own_sessions_before_one_whose_client_has_sent_the_id() {
-    for (format, is_kept) in [(11, true), (10, false)] {
-        run(async |sim| {
-            let cluster = Cluster::new(&sim, &Cluster::ONE_REGION);
-            cluster.set("cluster.max_format", format);
-            let fixture = Fixture::start_configured(cluster).await;
-            let (function, _sidecar) = fixture.serve("asr", &["--slots", "4"]).await;
-            let ada = fixture.connect(0).await;
-            let id = ada.sum(&function.headers(&[]), 1).await.session();
-            let with_id = function.headers(&[("nvcf-reqid", &id)]);
-            assert_eq!(ada.sum(&with_id, 1).await.sum(), 2);
-            for _ in 0..12 {
-                sim.advance(secs(5)).await;
-                let probe = fixture.client.sum(&fixture.nodes[1], &function, &[]);
-                assert!(probe.await.is_ok());
-            }
-            let later = fixture.connect(2).await.sum(&with_id, 1).await;
-            assert_eq!(later.is_ok(), is_kept, "{later:?}");
-        });
-    }
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
+        let (function, _sidecar) = fixture.serve("asr", &["--slots", "4"]).await;
+        let ada = fixture.connect(0).await;
+        let id = ada.sum(&function.headers(&[]), 1).await.session();
+        let with_id = function.headers(&[("nvcf-reqid", &id)]);
+        assert_eq!(ada.sum(&with_id, 1).await.sum(), 2);
+        for _ in 0..12 {
+            sim.advance(secs(5)).await;
+            let probe = fixture.client.sum(&fixture.nodes[1], &function, &[]);
+            assert!(probe.await.is_ok());
+        }
+        let later = fixture.connect(2).await.sum(&with_id, 1).await;
+        assert!(later.is_ok(), "{later:?}");
+    });
 }
 
 /// Proves K-ATT-6b.

@@ -100,23 +100,16 @@ fn k_end_1_recycled_worker_is_full_and_an_open_ends_one_idle_session() {
 }
 
 #[test]
-fn k_end_1_recycled_worker_drains_before_format_10_and_connect_keeps_its_session() {
+fn k_end_1_recycled_worker_stays_ready_and_connect_keeps_its_session_across_a_restart() {
     run(async |sim| {
-        let cluster = Cluster::new(&sim, &ONE_NODE);
-        cluster.set("cluster.max_format", 9);
-        let fixture = Fixture::start_configured(cluster).await;
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let function = fixture.create("lab", &[]).await;
         let sidecar = recycled(&fixture, &function, "a").await;
         let local = Local::start(&fixture, &function, "ada", &[]).await;
         assert_eq!(local.add(40).await.sum(), 40);
-        sim.advance(secs(120)).await;
-        assert_eq!(
-            sidecar.listed().await.expect("a worker")["state"],
-            "draining (sidecar)"
-        );
 
         fixture.nodes[0].stop().await;
-        fixture.nodes[0].set("cluster.max_format", 10).start();
+        fixture.nodes[0].start();
         sim.advance(secs(120)).await;
         assert_eq!(sidecar.listed().await.expect("a worker")["state"], "ready");
         assert_eq!(local.add(2).await.sum(), 42);

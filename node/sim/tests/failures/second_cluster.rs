@@ -245,38 +245,23 @@ fn o_joi_1_node_joins_through_a_seed_after_the_founder_was_removed() {
 
 /// Proves O-WRN-1d.
 #[test]
-fn o_wrn_1_health_names_a_held_format_and_settings_that_differ() {
+fn o_wrn_1_health_names_settings_that_differ() {
     run(async |sim| {
         let cluster = Cluster::new(&sim, &Cluster::ONE_REGION);
-        let [held, other, _] = ["n1", "n2", "n3"].map(|name| cluster.node(name));
-        held.set("cluster.max_format", 7)
+        cluster
+            .node("n1")
             .set("clients.function_domain", "apps.test");
-        cluster.nodes().iter().for_each(|node| drop(node.start()));
-        sim.advance(secs(30)).await;
-        assert_eq!(other.admin(&["cluster", "show"]).await["format"], 7);
-        let health = other.command(&["cluster", "health"]).await.unwrap();
-        assert!(
-            health.contains("the stored format is held at 7 by node n1"),
-            "{health}"
-        );
+        cluster.start_all().await;
+        sim.advance(secs(5)).await;
+        let health = cluster
+            .node("n2")
+            .command(&["cluster", "health"])
+            .await
+            .unwrap();
         assert!(
             health.contains("nodes disagree on clients.function_domain: n2, n3 against n1"),
             "{health}"
         );
-        held.stop().await;
-        sim.advance(secs(10)).await;
-        let health = other.command(&["cluster", "health", "-o", "json"]).await;
-        let health = health.unwrap_or_else(|error| error.output);
-        assert!(
-            health.contains("only n1 holds the stored format at 7"),
-            "{health}"
-        );
-        held.set(
-            "cluster.max_format",
-            i64::from(pontoon_proto::format::FORMAT),
-        );
-        // This waits for the newest format.
-        cluster.start_all().await;
     });
 }
 

@@ -29,7 +29,6 @@ mod local_servers;
 mod observability;
 mod outages;
 mod protocols;
-mod raw_tunnels;
 mod relays;
 mod remote_workers;
 mod request_bodies;

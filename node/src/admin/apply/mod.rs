@@ -23,7 +23,6 @@ use futures::StreamExt as _;
 use pontoon_ctl::apply::FILE_MAX;
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
-use pontoon_proto::format::ACCESS_FORMAT;
 use pontoon_proto::grpc::Replies;
 use pontoon_raft::catalog::Catalog;
 use std::sync::Arc;
@@ -53,14 +52,7 @@ impl Context {
                 )));
             }
         }
-        self.newest_format().await;
         let catalog = self.current_catalog().await?;
-        if catalog.format() < ACCESS_FORMAT {
-            return Err(Status::failed_precondition(format!(
-                "apply needs stored format {ACCESS_FORMAT}, and the cluster has format {}: upgrade all nodes first",
-                catalog.format()
-            )));
-        }
         let options = plan::Options {
             actor: caller.actor.clone(),
             prune,
@@ -80,13 +72,6 @@ impl Context {
         let mut written = Written::default();
         let mut finished = true;
         if !dry_run {
-            for function in plan.releases {
-                if self.release_names(function, false).await?.is_none() {
-                    return Err(Status::aborted(format!(
-                        "the named sessions of function {function} have just changed, so nothing was changed: retry"
-                    )));
-                }
-            }
             (written, finished) = self.write_steps(&caller, plan.steps, began).await?;
             if prune {
                 self.end_deleted_sessions().await;

@@ -2,7 +2,7 @@
 
 use super::plan::{Options, Plan, plan};
 use super::show::show;
-use pontoon_proto::format::ACCESS_FORMAT;
+use pontoon_proto::format::FORMAT;
 use pontoon_proto::id::{FunctionId, RegionId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command, Function, Region, Reply};
@@ -106,12 +106,7 @@ fn run(catalog: &mut Catalog, command: Command) {
 
 fn empty() -> Catalog {
     let mut catalog = Catalog::new();
-    run(
-        &mut catalog,
-        Command::RaiseFormat {
-            format: ACCESS_FORMAT,
-        },
-    );
+    run(&mut catalog, Command::RaiseFormat { format: FORMAT });
     let voter = pontoon_raft::catalog::command::FirstVoter {
         node: pontoon_proto::id::NodeId(1),
         data_epoch: 1,

@@ -18,7 +18,6 @@ use pontoon_ctl::{EXPORT_MAX, file_io};
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
 use pontoon_proto::cluster::shown;
-use pontoon_proto::format::SETTINGS_FORMAT;
 use pontoon_proto::grpc::Replies;
 use pontoon_raft::catalog::Catalog;
 use std::io;
@@ -109,21 +108,12 @@ impl Context {
                 )));
             }
         }
-        self.newest_format().await;
         let catalog = self.cluster.catalog().read(GROUP_WAIT).await.map_err(|_| {
             Status::unavailable(format!(
                 "this node can't reach a leader of the catalog, and nothing was imported: {}",
                 self.advice()
             ))
         })?;
-        if catalog.format() < SETTINGS_FORMAT {
-            return Err(Status::failed_precondition(format!(
-                "an import needs entry format {SETTINGS_FORMAT}, and the cluster writes {}: the \
-                 format is raised within seconds once all nodes support it; see `pontoon cluster \
-                 show`",
-                catalog.format()
-            )));
-        }
         let actor = caller.actor.clone();
         let (plan, mut reply) = in_background(move || {
             planned(

@@ -42,7 +42,7 @@ impl Service {
     }
 
     async fn remove_node(&self, request: Request<pb::RemoveNodeRequest>) -> RpcResult<pb::Node> {
-        let caller = self.0.admit(&request, Role::Admin).await?;
+        let caller = self.0.admit_at_any_format(&request, Role::Admin).await?;
         self.0.remove_node(caller, request.into_inner()).await
     }
 
@@ -65,7 +65,7 @@ impl Service {
         &self,
         request: Request<pb::RecoverRegionRequest>,
     ) -> RpcResult<pb::Region> {
-        let caller = self.0.admit(&request, Role::Admin).await?;
+        let caller = self.0.admit_at_any_format(&request, Role::Admin).await?;
         self.0.recover_region(caller, request.into_inner()).await
     }
 
@@ -81,7 +81,7 @@ impl Service {
         &self,
         request: Request<pb::SetAutopilotRequest>,
     ) -> RpcResult<pb::Cluster> {
-        let caller = self.0.admit(&request, Role::Operator).await?;
+        let caller = self.0.admit_at_any_format(&request, Role::Operator).await?;
         self.0.set_autopilot(caller, request.into_inner()).await
     }
 
@@ -114,7 +114,7 @@ impl Service {
         &self,
         request: Request<pb::CollectDebugInfoRequest>,
     ) -> RpcResult<Replies<pb::DebugInfoPart>> {
-        self.0.admit(&request, Role::Operator).await?;
+        self.0.admit_at_any_format(&request, Role::Operator).await?;
         Ok(self.0.collect_debug_info())
     }
 
@@ -439,7 +439,7 @@ impl Service {
         &self,
         request: Request<pb::ExportCatalogRequest>,
     ) -> RpcResult<Replies<pb::ExportCatalogPart>> {
-        let caller = self.0.admit(&request, Role::Admin).await?;
+        let caller = self.0.admit_at_any_format(&request, Role::Admin).await?;
         self.0.export_catalog(caller, request.into_inner()).await
     }
 
@@ -455,7 +455,7 @@ impl Service {
         &self,
         request: Request<pb::ShowCatalogRequest>,
     ) -> RpcResult<Replies<pb::ShowCatalogPart>> {
-        self.0.admit(&request, Role::Admin).await?;
+        self.0.admit_at_any_format(&request, Role::Admin).await?;
         self.0.show_catalog(&request.get_ref().tenant).await
     }
 

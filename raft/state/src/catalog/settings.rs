@@ -5,7 +5,7 @@ use super::audit::CLUSTER;
 use super::command::{Incarnation, RECORD_MAX, Reply};
 use super::{Catalog, Outcome};
 use crate::member::TimingProfile;
-use pontoon_proto::format::{ACCESS_FORMAT, FORMAT, RECORDS_FORMAT};
+use pontoon_proto::format::{ACCESS_FORMAT, FORMAT, MIN_SERVED_FORMAT, RECORDS_FORMAT};
 use serde::{Deserialize, Serialize};
 
 /// The settings of a cluster.
@@ -38,6 +38,11 @@ impl Catalog {
     /// The newest entry format that leaders write.
     pub fn format(&self) -> u16 {
         self.records.settings.format
+    }
+
+    /// Whether this build serves at the catalog's format. If so, all members can apply every command up to [`MIN_SERVED_FORMAT`].
+    pub fn can_serve(&self) -> bool {
+        self.format() >= MIN_SERVED_FORMAT
     }
 
     /// The newest entry format that all members support. The format rises to it within seconds.

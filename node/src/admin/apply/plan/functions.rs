@@ -6,7 +6,6 @@ use crate::admin::apply::fields::{self, Record};
 use crate::admin::apply::file;
 use crate::admin::apply::table::Place;
 use crate::admin::read::names;
-use pontoon_proto::format::SCHEDULER_FORMAT;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use pontoon_raft::catalog::command::{Command, Entity, Function};
 use pontoon_raft::catalog::{SpecError, VersionSpec};
@@ -280,25 +279,8 @@ let known = names(self.catalog.regions());
             }
         })?;
         for (key, command) in commands {
-            if let Command::SetSpill { .. } = command {
-                self.unlock_unused_names(place, function)?;
-            }
             self.run_command(place, key, command)?;
         }
         Ok(id)
-    }
-
-    /// Lets a function move to another region, if it has no named sessions.
-    fn unlock_unused_names(&mut self, place: &Place, function: FunctionId) -> Outcome {
-        let mut directories = self.options.directories.iter();
-        if let Some(lock) = self.catalog.name_region(function)
-            && self.catalog.format() < SCHEDULER_FORMAT
-            && !directories.any(|directory| directory.has_names(function))
-        {
-            let epoch = lock.epoch;
-            self.releases.push(function);
-            self.run_command(place, "regions", Command::UnlockNames { function, epoch })?;
-        }
-        Ok(())
     }
 }

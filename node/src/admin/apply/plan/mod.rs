@@ -16,7 +16,7 @@ use crate::admin::steps::Steps;
 use crate::admin::trust;
 use pontoon_ctl::derived_id;
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::{FunctionId, TenantId};
+use pontoon_proto::id::TenantId;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command, LimitChange, Limited, Reply, Setting, Tenant};
 use pontoon_raft::directory::Directory;
@@ -43,8 +43,6 @@ pub(super) struct Plan {
     pub(super) warnings: Vec<pb::Warning>,
     /// The number of records that `prune` would remove.
     pub(super) unlisted: u64,
-    /// The functions whose regions change. Their directory must release their session names first (H-43).
-    pub(super) releases: Vec<FunctionId>,
 }
 
 pub(super) fn plan(
@@ -61,7 +59,6 @@ pub(super) fn plan(
         steps: Steps::default(),
         listed: BTreeSet::new(),
         compared: Vec::new(),
-        releases: Vec::new(),
         errors: Vec::new(),
     };
     let unlisted = planner.run(&file);
@@ -91,7 +88,6 @@ pub(super) fn plan(
         steps: planner.steps.into_entries(),
         changes,
         unlisted,
-        releases: planner.releases,
     })
 }
 
@@ -110,7 +106,6 @@ struct Planner<'a> {
     listed: BTreeSet<Record>,
     /// The records that may have changed, in the order of the diff.
     compared: Vec<Record>,
-    releases: Vec<FunctionId>,
     errors: Vec<Error>,
 }
 
