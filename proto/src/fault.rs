@@ -120,15 +120,6 @@ pub enum Fault {
     BodyTimeout,
     /// C-ERR-23.
     MalformedSessionName,
-    /// C-ERR-24.
-    NamesInSeveralRegions,
-    /// Only releases up to 0.4.0 produce it, for a timeout that they predict; otherwise like [`Fault::NoWorkerInTime`].
-    TooManyWait {
-        /// Seconds, at least 1.
-        retry_after: u32,
-        /// The number of calls that are already waiting.
-        waiting: u32,
-    },
     /// C-ERR-8, if the time until the limit resets is known; otherwise like [`Fault::RateExceeded`].
     LimitReached {
         /// Seconds, at least 1.
@@ -165,7 +156,7 @@ pub struct Row {
 
 impl Fault {
     /// Every kind of error, for tables and metrics; [`Fault::place`] gives an error's index.
-    pub const ALL: [Fault; 25] = [
+    pub const ALL: [Fault; 24] = [
         Fault::NoCredential,
         Fault::InvalidCredential,
         Fault::NotAuthorized,
@@ -190,14 +181,12 @@ impl Fault {
         Fault::BodyTooLarge,
         Fault::BodyTimeout,
         Fault::MalformedSessionName,
-        Fault::NamesInSeveralRegions,
     ];
 
     /// The index of this error in [`Fault::ALL`].
     pub fn place(self) -> usize {
         let alike = match self {
             Fault::LimitReached { .. } => Fault::RateExceeded,
-            Fault::TooManyWait { .. } => Fault::NoWorkerInTime,
             other => other,
         };
         // The list has every variant that can occur here.
@@ -257,7 +246,7 @@ impl Fault {
                 Client,
                 "session_not_found",
             ),
-            Fault::NoWorkerInTime | Fault::TooManyWait { .. } => (
+            Fault::NoWorkerInTime => (
                 "failed to establish link to worker",
                 Code::DeadlineExceeded,
                 Worker,
@@ -337,12 +326,6 @@ impl Fault {
                 Client,
                 "malformed_session_name",
             ),
-            Fault::NamesInSeveralRegions => (
-                "named sessions need a function in one region: see `pontoon version regions`",
-                Code::FailedPrecondition,
-                Client,
-                "names_in_several_regions",
-            ),
             Fault::NotSupported => (
                 "not supported",
                 Code::Unimplemented,
@@ -362,9 +345,7 @@ impl Fault {
             blame,
             label,
             retry_after: match self {
-                Fault::LimitReached { retry_after } | Fault::TooManyWait { retry_after, .. } => {
-                    Some(retry_after)
-                }
+                Fault::LimitReached { retry_after } => Some(retry_after),
                 Fault::RateExceeded | Fault::DirectoryUnavailable => Some(1),
                 _ => None,
             },

@@ -5,7 +5,6 @@
 use pontoon_proto::connect::{GRACE_DEFAULT, ROUND_TRIP_MAX};
 use pontoon_proto::ticket;
 use pontoon_raft::directory::session::{ENTER_MARGIN, TOMBSTONE};
-use pontoon_raft::directory::worker::DETACH_GRACE;
 use pontoon_raft::group::Quorum;
 use std::time::Duration;
 
@@ -96,15 +95,11 @@ pub(crate) fn with_round_trips(timeout: Duration, round_trip: Duration) -> Durat
     timeout + 4 * round_trip
 }
 
-/// The delay of the detach after a ping timeout, before format 7. With it, a network outage of up to 5 s costs no session.
-pub(crate) const DETACH_DELAY: Duration = Duration::from_secs(1);
-
 // A hello needs up to two reads.
 const _: () = assert!(ms(HELLO) + 2 * ms(SIDECAR_GROUP) <= ms(AUTHENTICATE));
 const _: () = assert!(ms(TUNNEL) + 4 * ms(ROUND_TRIP_MAX) < ms(ticket::LIFE));
-// A worker whose machine died is lost within 10 s (C-RSM-5), by default and before format 7.
+// A worker whose machine died is lost within 10 s (C-RSM-5), by default.
 const _: () = assert!(ms(GRACE_DEFAULT) < 10_000);
-const _: () = assert!(ms(PING_INTERVAL) + ms(PING) + ms(DETACH_DELAY) + ms(DETACH_GRACE) < 10_000);
 
 // Credits.
 

@@ -42,10 +42,6 @@ pub(crate) async fn run(incarnation: &WorkerIncarnation, drain: &mut Draining) {
         let now = clock::now();
         let mut is_needed = now + LAST_PHASE < deadline && is_needed(incarnation, keeps_sessions);
         if was_draining == Some(true) {
-            let may_undrain = incarnation
-                .contact()
-                .only_worker
-                .is_some_and(|only| only.may_undrain);
             let delay = || {
                 UNDRAIN_DELAY.0
                     + UNDRAIN_DELAY
@@ -53,8 +49,7 @@ pub(crate) async fn run(incarnation: &WorkerIncarnation, drain: &mut Draining) {
                         .saturating_sub(UNDRAIN_DELAY.0)
                         .mul_f64(random::fraction())
             };
-            undrain_at =
-                (is_needed && may_undrain).then(|| undrain_at.unwrap_or_else(|| now + delay()));
+            undrain_at = is_needed.then(|| undrain_at.unwrap_or_else(|| now + delay()));
             is_needed = undrain_at.take_if(|at| *at <= now).is_some();
         }
         if was_draining.replace(!is_needed) != Some(!is_needed) {

@@ -156,10 +156,6 @@ impl Directories for Replicas {
         let _or_repeated = self.cluster.catalog().propose(command, READ_WAIT).await;
     }
 
-    fn format(&self) -> u16 {
-        self.cluster.catalog().state().format()
-    }
-
     fn incarnation(&self) -> Option<[u8; 16]> {
         Some(self.cluster.catalog().state().incarnation()?.id)
     }

@@ -67,7 +67,6 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("C-COR-4", "needs a session token: allow.rs"),
     ("C-WSP-3", "needs a session token: allow.rs"),
     ("C-ERR-23", "needs several versions: session_names.rs"),
-    ("C-ERR-24", "needs several versions: session_names.rs"),
     ("C-RID-5", "needs several versions: session_names.rs"),
     ("C-RID-6", "needs several versions: session_names.rs"),
     ("C-NAM-1", "needs several versions: session_names.rs"),

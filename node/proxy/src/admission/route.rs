@@ -112,7 +112,7 @@ pub(crate) fn candidates(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pontoon_proto::format::ROUTES_FORMAT;
+    use pontoon_proto::format::FORMAT;
     use pontoon_proto::id::{NodeId, TenantId};
     use pontoon_raft::catalog::command::{
         Command, FirstVoter, Function, Region, Reply, Tenant, VersionPolicy,
@@ -154,7 +154,7 @@ mod tests {
             let number = RegionId(number);
             Command::AddRegion(Region::new(number, name, Survive::Region, vec![first]))
         };
-        let format = ROUTES_FORMAT;
+        let format = FORMAT;
         for command in [
             Command::RaiseFormat { format },
             Command::CreateTenant(Tenant {

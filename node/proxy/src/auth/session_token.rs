@@ -7,7 +7,6 @@
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use pontoon_proto::format::ACME_FORMAT;
 use pontoon_proto::id::{FunctionId, KeyId, RequestId};
 use pontoon_proto::key::TOKEN_PREFIX;
 use pontoon_raft::catalog::Catalog;
@@ -193,9 +192,7 @@ impl LinkBase {
 
     /// The command that has a certificate ordered for that host, if it needs one and none was requested yet (O-ACM-2).
     pub fn certificate_request(&self, catalog: &Catalog, function: FunctionId) -> Option<Command> {
-        // Older nodes can't decode the command.
-        let may_order = self.orders_certificates && catalog.format() >= ACME_FORMAT;
-        let host = may_order.then(|| self.host(function))?;
+        let host = self.orders_certificates.then(|| self.host(function))?;
         (!catalog.acme().hosts.contains_key(&host)).then_some(Command::Acme {
             host,
             step: Step::Want(function),

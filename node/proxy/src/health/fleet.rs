@@ -1,7 +1,6 @@
 //! Looks up a worker's version, and the other workers of its models, in the directories and the catalog.
 
 use super::table::Model;
-use pontoon_proto::format::ISOLATION_FORMAT;
 use pontoon_proto::id::{VersionId, WorkerId};
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::directory::Directory;
@@ -29,9 +28,6 @@ pub trait Fleet: Send + Sync + 'static {
 
     /// The ready workers of a version that have a model, in all regions.
     fn ready_workers(&self, version: VersionId, model: &Model) -> Vec<WorkerId>;
-
-    /// Whether all nodes are new enough to report stalls.
-    fn all_report_stalls(&self) -> bool;
 }
 
 impl Fleet for Cluster {
@@ -71,9 +67,5 @@ impl Fleet for Cluster {
             workers.retain(|worker| models.worker_has(*worker, name) == Some(true));
         }
         workers
-    }
-
-    fn all_report_stalls(&self) -> bool {
-        self.catalog().state().format() >= ISOLATION_FORMAT
     }
 }

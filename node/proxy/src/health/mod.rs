@@ -112,9 +112,8 @@ impl Health {
         &self.reports.rejected
     }
 
-    /// The stall of a worker at any node, for its sidecar; and whether all nodes report theirs.
-    pub(crate) fn stall(&self, id: WorkerId) -> (Option<Stall>, bool) {
-        let stall = self.reports.stall(id);
-        (stall, stall.is_some() && self.fleet.all_report_stalls())
+    /// The stall of a worker at any node, for its sidecar.
+    pub(crate) fn stall(&self, id: WorkerId) -> Option<Stall> {
+        self.reports.stall(id)
     }
 }

@@ -303,10 +303,7 @@ fn welcome(port: &WorkerPort, hello: &AcceptedHello, stale: &BTreeSet<RequestId>
         let_go: let_go.collect(),
         generation: port.directories.generation(hello.region),
         incarnation: port.incarnation(hello.region),
-        grace_ms: port
-            .grace(hello.grant.version)
-            .unwrap_or_default()
-            .as_millis() as u64,
+        grace_ms: port.directories.grace(hello.grant.version).as_millis() as u64,
         // A stopping sidecar must wait for its stateless calls, which no successor can keep.
         restartable: hello.process.is_some() && !hello.grant.stateless,
         inherited: None,

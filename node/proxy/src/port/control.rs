@@ -20,7 +20,6 @@ use futures::future::OptionFuture;
 use pontoon_net::on_wake::OnWake;
 use pontoon_net::{clock, tasks};
 use pontoon_proto::connect::printable;
-use pontoon_proto::format::ISOLATION_FORMAT;
 use pontoon_proto::id::{NodeBoot, RequestId};
 use pontoon_proto::peer::pass_reply::Outcome;
 use pontoon_proto::worker::refused::Reason;
@@ -161,20 +160,16 @@ impl Drop for Control<'_> {
         let Some(at) = self.attached else { return };
         let worker = self.hello.worker;
         let stream = self.registration.number;
-        let delay = match (self.end, self.grace()) {
-            (Some(StreamEnd::KeyInvalid), _) => REKEY_DETACH_DELAY,
-            (Some(StreamEnd::Unresponsive), None) => timeouts::DETACH_DELAY,
+        let delay = match self.end {
+            Some(StreamEnd::KeyInvalid) => REKEY_DETACH_DELAY,
             _ => Duration::ZERO,
         };
-        let command = match self.grace() {
-            None => Command::DetachWorker { worker, at, stream },
-            Some(_) => Command::CloseStream {
-                worker,
-                at,
-                stream,
-                silent_ms: (self.received.elapsed() + delay).as_millis() as u64,
-                stopped: self.end == Some(StreamEnd::SidecarStopped),
-            },
+        let command = Command::CloseStream {
+            worker,
+            at,
+            stream,
+            silent_ms: (self.received.elapsed() + delay).as_millis() as u64,
+            stopped: self.end == Some(StreamEnd::SidecarStopped),
         };
         self.propose(command, delay);
     }
@@ -363,8 +358,8 @@ impl<'a> Control<'a> {
             .inspect(|health| health.set_unhealthy(is_unhealthy));
     }
 
-    fn grace(&self) -> Option<Duration> {
-        self.port.grace(self.hello.grant.version)
+    fn grace(&self) -> Duration {
+        self.port.directories.grace(self.hello.grant.version)
     }
 
     fn silence_timer(&self) -> clock::IdleTimer {
@@ -373,14 +368,14 @@ impl<'a> Control<'a> {
 
     fn send_ping(&self) {
         let has_quorum = self.port.directories.has_quorum(self.hello.region);
-        let (stall, all_report_stalls) = self.port.health.stall(self.hello.worker);
+        let stall = self.port.health.stall(self.hello.worker);
         let ping = Ping {
             stall,
-            all_report_stalls,
+            all_report_stalls: stall.is_some(),
             nonce: Heartbeat::nonce(self.began.elapsed()),
             no_quorum: !has_quorum,
             incarnation: self.port.incarnation(self.hello.region),
-            grace_ms: self.grace().unwrap_or_default().as_millis() as u64,
+            grace_ms: self.grace().as_millis() as u64,
             round_trip_us: self.heartbeat.round_trip().as_micros() as u64,
             connected_sessions: self.connected_sessions().filter(|_| has_quorum),
             drained: self.is_drained().filter(|_| has_quorum),
@@ -420,7 +415,7 @@ impl<'a> Control<'a> {
             .any(|session| home.hold(session).is_none());
         Some(OnlyWorker {
             has_clients,
-            may_undrain: directories.format() >= ISOLATION_FORMAT,
+            may_undrain: true,
         })
     }
 
@@ -567,9 +562,8 @@ impl<'a> Control<'a> {
     fn drain(&mut self, drain: Draining) {
         self.is_used = drain.is_used;
         self.may_be_unspent = false;
-        let may_hand_over = drain.keeps_sessions && self.grace().is_some();
         self.set_drain(
-            if may_hand_over {
+            if drain.keeps_sessions {
                 DrainReason::Restart
             } else {
                 DrainReason::Sidecar

@@ -78,14 +78,11 @@ pub trait Directories: Send + Sync + 'static {
     /// Proposes to the catalog. The caller compares the replica later, and repeats a lost proposal.
     async fn propose_to_catalog(&self, command: pontoon_raft::catalog::command::Command);
 
-    /// The catalog incarnation. If there is one, the entry format has workers' keys, health and grace periods.
+    /// The catalog incarnation. [`Self::worker_key`] accepts no key until there is one.
     fn incarnation(&self) -> Option<[u8; 16]>;
 
     /// The catalog incarnation by a linearizable read.
     async fn read_incarnation(&self) -> Result<Option<[u8; 16]>, NoResponse>;
-
-    /// The entry format that leaders write.
-    fn format(&self) -> u16;
 
     /// The number of a region; `None` only when a linearizable read does not know it either.
     async fn region(&self, name: &str) -> Result<Option<RegionId>, NoResponse>;

@@ -51,11 +51,9 @@ impl Heartbeat {
 
     /// How long the stream may receive nothing before it is closed. This leaves the directory enough time to declare the worker
     /// lost at the end of `grace`.
-    pub(super) fn timeout(&self, grace: Option<Duration>) -> Duration {
+    pub(super) fn timeout(&self, grace: Duration) -> Duration {
         let fixed = timeouts::PING_INTERVAL + timeouts::PING;
-        grace.map_or(fixed, |grace| {
-            (fixed + 4 * self.round_trip()).min(grace - grace_after_close(grace))
-        })
+        (fixed + 4 * self.round_trip()).min(grace - grace_after_close(grace))
     }
 }
 
@@ -97,8 +95,7 @@ mod tests {
     #[test]
     fn c_rsm_5_timeout_grows_with_the_round_trip_within_the_grace_period() {
         let slow = measured(&[1_100]);
-        assert_eq!(slow.timeout(Some(ms(60_000))), ms(9_400));
-        assert_eq!(slow.timeout(Some(ms(9_000))), ms(6_000));
-        assert_eq!(slow.timeout(None), ms(5_000));
+        assert_eq!(slow.timeout(ms(60_000)), ms(9_400));
+        assert_eq!(slow.timeout(ms(9_000)), ms(6_000));
     }
 }

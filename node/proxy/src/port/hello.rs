@@ -229,9 +229,7 @@ pub(super) async fn accept_hello(
 
     let incarnation = directories.incarnation();
     let known = |replica: Arc<Directory>| replica.may_reattach(worker, grant.key);
-    if !grant.key_valid
-        && (incarnation.is_none() || !directories.replica(region).is_some_and(known))
-    {
+    if !grant.key_valid && !directories.replica(region).is_some_and(known) {
         let (reason, text) = invalid_key();
         let detail = if grant.key_expired {
             ": the key has expired"
@@ -254,11 +252,6 @@ pub(super) async fn accept_hello(
         0 => SLOTS_MAX,
         slots => slots.min(SLOTS_MAX),
     };
-    // Formats before 7 record no processes.
-    let process = hello.process[..]
-        .try_into()
-        .ok()
-        .filter(|_| incarnation.is_some());
     Ok(AcceptedHello {
         worker,
         region,
@@ -295,7 +288,7 @@ pub(super) async fn accept_hello(
             number: hello.stream,
         },
         handshake: Duration::from_micros(hello.handshake_us).min(ROUND_TRIP_MAX),
-        process: process.map(ProcessId),
+        process: hello.process[..].try_into().ok().map(ProcessId),
         succession: hello.succession(),
         live_streams: hello.live_streams,
     })

@@ -153,7 +153,6 @@ impl KeyWatch {
     ) -> Option<(StreamKey, Recorded, u32)> {
         let worker = hello.worker;
         let region = hello.region;
-        directories.incarnation()?;
         let replica = directories
             .replica(region)
             .filter(|_| directories.has_quorum(region))?;

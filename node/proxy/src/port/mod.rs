@@ -53,7 +53,7 @@ use bytes::Bytes;
 use dial_queue::DialQueue;
 use links::IdleLinks;
 use pontoon_proto::connect::GRACE_DEFAULT;
-use pontoon_proto::id::{NodeBoot, RegionId, VersionId};
+use pontoon_proto::id::{NodeBoot, RegionId};
 use pontoon_proto::worker::node_message::Message;
 use pontoon_proto::worker::{NodeDraining, NodeStaying, OpenTunnel};
 use pontoon_raft::directory::Directory;
@@ -155,13 +155,6 @@ impl WorkerPort {
             replica.worker(to.worker).is_some() || !self.directories.attached().contains(to.worker)
         });
         replica.or_else(|| self.directories.local_directory(to.region))
-    }
-
-    /// The grace period of a version; `None` before the entry format has one.
-    fn grace(&self, version: VersionId) -> Option<Duration> {
-        self.directories
-            .incarnation()
-            .map(|_| self.directories.grace(version))
     }
 
     /// The address of this node's worker port.

@@ -6,7 +6,6 @@
 use super::directories::Directories;
 use super::hello::AcceptedHello;
 use pontoon_net::{clock, tasks};
-use pontoon_proto::format::REMEMBERED_MODELS_FORMAT;
 use pontoon_proto::id::{NodeId, WorkerId};
 use pontoon_proto::{MODEL_LIST_BYTES_MAX, MODELS_MAX};
 use pontoon_raft::catalog::command::Command;
@@ -69,16 +68,8 @@ impl ModelWatch {
         if list.is_none() && began.elapsed() < REPORT_TIMEOUT {
             return;
         }
-        // Older formats remember no models, so the lists of dead workers stay until another worker has one.
-        let is_old = directories.format() < REMEMBERED_MODELS_FORMAT;
-        let is_replaced = |id| list.is_some() || models.list(id) == Some(&None);
-        let gone: Vec<WorkerId> = models
-            .workers()
-            .take_while(|_| is_old)
-            .filter(|id| *id != worker && is_replaced(*id) && is_dead(&**directories, *id))
-            .collect();
         // This runs for each worker at each tick, so an unchanged list must not cost a pass over all others.
-        let fits = known == Some(&list) || models.fits(worker, &list, &gone);
+        let fits = known == Some(&list) || models.fits(worker, &list, &[]);
         if !fits && is_report {
             tracing::warn!(%worker, "the model lists of a version are too large together: this worker counts as having every model");
         }
@@ -100,7 +91,7 @@ impl ModelWatch {
             let first = view.attached(view.worker(worker)?).next()?;
             Some(first.node)
         };
-        if (is_current && gone.is_empty()) || !is_due(self.proposed) || first() != Some(node) {
+        if is_current || !is_due(self.proposed) || first() != Some(node) {
             return;
         }
         // The first report must not wait behind the note that there is none.
@@ -109,7 +100,7 @@ impl ModelWatch {
             version,
             worker,
             list,
-            gone,
+            gone: Vec::new(),
         };
         let directories = Arc::clone(directories);
         tasks::spawn(tasks::Kind::Worker, "worker models", async move {
@@ -125,7 +116,7 @@ pub async fn retire_models(cluster: Cluster, directories: Arc<dyn Directories>) 
         ticks.tick().await;
         cluster.attached().sweep(cluster.catalog().connected());
         let catalog = cluster.catalog().state();
-        if !cluster.catalog().leads() || catalog.format() < REMEMBERED_MODELS_FORMAT {
+        if !cluster.catalog().leads() || !catalog.can_serve() {
             continue;
         }
         for (version, models) in catalog.versions_with_models() {

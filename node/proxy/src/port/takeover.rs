@@ -94,7 +94,7 @@ fn is_drained(directories: &dyn Directories, hello: &AcceptedHello) -> bool {
     workers.any(|id| replica.worker(id).is_some_and(is_drained))
 }
 
-/// Rejects a sidecar that must stand by. From format 8 on, the directory also decides between two that start together.
+/// Rejects a sidecar that must stand by. The directory also decides between two that start together.
 pub(super) fn reject_duplicate_sidecar(
     directories: &dyn Directories,
     hello: &AcceptedHello,

@@ -7,7 +7,6 @@ use crate::timeouts;
 use futures::{StreamExt as _, stream};
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::fault::Fault;
-use pontoon_proto::format::IDENTIFIED_FORMAT;
 use pontoon_proto::id::RequestId;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Command, Reply};
@@ -98,7 +97,6 @@ impl Sessions {
     pub(super) fn identify(&self, local: &Arc<LocalSession>) {
         let cluster = &self.0.cluster;
         if local.is_identified.load(Ordering::Relaxed)
-            || cluster.catalog().state().format() < IDENTIFIED_FORMAT
             || local.is_identified.swap(true, Ordering::Relaxed)
         {
             return;

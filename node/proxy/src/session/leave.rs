@@ -8,7 +8,6 @@ use super::Sessions;
 use super::local::{LeaveDetails, LocalSession};
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::tasks::{self, Kind};
-use pontoon_proto::format::{LEFT_FORMAT, RESERVATION_FORMAT};
 use pontoon_proto::id::{RegionId, RequestId, VersionId};
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::Command;
@@ -151,7 +150,7 @@ impl Sessions {
         });
     }
 
-    /// The command for a leave, in a form that the cluster's format version supports.
+    /// The command for a leave.
     pub(super) fn leave_command(
         &self,
         id: RequestId,
@@ -161,10 +160,6 @@ impl Sessions {
     ) -> Command {
         let at = self.0.cluster.at();
         let catalog = self.0.cluster.catalog().state();
-        if catalog.format() < LEFT_FORMAT {
-            let clean = departure.since_break.is_none();
-            return Command::Leave { id, at, seq, clean };
-        }
         let leaving = Leaving {
             protect_ms: catalog.protect(version).as_millis() as u64,
             broken_ms: departure.since_break.map(|ago| ago.as_millis() as u64),
@@ -176,7 +171,7 @@ impl Sessions {
             seq,
             leaving,
         };
-        if departure.is_interrupted && catalog.format() >= RESERVATION_FORMAT {
+        if departure.is_interrupted {
             return Command::All(vec![Command::Interrupt { id }, depart]);
         }
         depart

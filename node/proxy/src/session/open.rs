@@ -43,7 +43,6 @@ use placement::SiteId;
 use plan::RetryReason;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
-use pontoon_proto::format::SCHEDULER_FORMAT;
 use pontoon_proto::id::{NodeBoot, RegionId, RequestId, VersionId};
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::EnvelopeKey;
@@ -217,14 +216,8 @@ impl Sessions {
                 }
             }
             if let Some(name) = &request.name {
-                let may_open = if self.has_claims() {
-                    open.name =
-                        Box::pin(self.grant_name(request, name, &mut awaited_claims)).await?;
-                    open.name.is_some()
-                } else {
-                    Box::pin(self.place_names(request)).await?
-                };
-                if !may_open {
+                open.name = Box::pin(self.grant_name(request, name, &mut awaited_claims)).await?;
+                if open.name.is_none() {
                     continue;
                 }
             }
@@ -309,11 +302,6 @@ impl Sessions {
         found.min().map(|(_, session)| session)
     }
 
-    /// Whether named sessions open in any region.
-    fn has_claims(&self) -> bool {
-        self.0.cluster.catalog().state().format() >= SCHEDULER_FORMAT
-    }
-
     /// The regions and versions in which this open may be tried, best first.
     fn candidates(&self, request: &CallRequest) -> Vec<(Candidate, Group<Directory>)> {
         let cluster = &self.0.cluster;
@@ -322,13 +310,7 @@ impl Sessions {
         let Ok(weighted) = request.with_weight(&catalog) else {
             return Vec::new();
         };
-        let mut candidates = admission::candidates(cluster, &self.0.region, &weighted.versions);
-        if request.name.is_some() && !self.has_claims() {
-            let lock = catalog.name_region(request.function);
-            candidates
-                .retain(|(candidate, _)| lock.is_some_and(|lock| lock.region == candidate.region));
-        }
-        candidates
+        admission::candidates(cluster, &self.0.region, &weighted.versions)
     }
 
     /// Whether a version may run in a region, according to the local catalog replica.

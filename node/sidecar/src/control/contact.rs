@@ -86,11 +86,9 @@ impl Contact {
         round_trip
     }
 
-    /// Records the grace period of a welcome or a ping, in which 0 means that the node has none.
+    /// Records the grace period of a welcome or a ping.
     pub(crate) fn set_grace_ms(&mut self, grace_ms: u64) {
-        if grace_ms != 0 {
-            self.grace = Duration::from_millis(grace_ms);
-        }
+        self.grace = Duration::from_millis(grace_ms);
     }
 
     /// The longest round trip of the control streams. It keeps its value during an outage.

@@ -19,7 +19,6 @@ pub(crate) struct Stalls {
     stalled: Option<Duration>,
     output: Option<Duration>,
     passed: Option<Duration>,
-    is_complete: bool,
 }
 
 impl Stalls {
@@ -29,7 +28,6 @@ impl Stalls {
         self.reported = Some(now);
         self.stalled = self.stalled.max(Some(ago(stall.stalled_ms)));
         self.output = self.output.max(stall.output_ms.map(ago));
-        self.is_complete = ping.all_report_stalls;
     }
 
     /// Whether a call has stalled since the last canary passed, and its node has seen no output since.
@@ -40,11 +38,6 @@ impl Stalls {
     /// The time since `began`, or since any node saw output if that is later.
     pub(crate) fn silence(&self, began: Duration, now: Duration) -> Duration {
         now.saturating_sub(self.output.map_or(began, |at| at.max(began)))
-    }
-
-    /// Whether all nodes report their output.
-    pub(crate) fn is_complete(&self) -> bool {
-        self.is_complete
     }
 
     pub(crate) fn pass(&mut self, now: Duration) {
@@ -65,13 +58,12 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn ping(stalled_ms: u64, output_ms: Option<u64>, all_report_stalls: bool) -> Ping {
+    fn ping(stalled_ms: u64, output_ms: Option<u64>) -> Ping {
         Ping {
             stall: Some(Stall {
                 stalled_ms,
                 output_ms,
             }),
-            all_report_stalls,
             ..Ping::default()
         }
     }
@@ -81,27 +73,25 @@ mod tests {
         let mut stalls = Stalls::default();
         stalls.on_ping(&Ping::default(), 99 * SECOND);
         assert!(!stalls.is_stalled(99 * SECOND));
-        stalls.on_ping(&ping(1_000, None, true), 100 * SECOND);
+        stalls.on_ping(&ping(1_000, None), 100 * SECOND);
         stalls.on_ping(&Ping::default(), 101 * SECOND);
         assert!(stalls.is_stalled(102 * SECOND) && !stalls.is_stalled(103 * SECOND));
         stalls.pass(101 * SECOND);
-        stalls.on_ping(&ping(3_000, None, true), 102 * SECOND);
+        stalls.on_ping(&ping(3_000, None), 102 * SECOND);
         assert!(!stalls.is_stalled(102 * SECOND));
         assert_eq!(stalls.passed_ms(103 * SECOND), Some(2_000));
-        stalls.on_ping(&ping(0, None, true), 130 * SECOND);
+        stalls.on_ping(&ping(0, None), 130 * SECOND);
         assert!(stalls.is_stalled(130 * SECOND));
     }
 
     /// Proves K-HLT-4b.
     #[test]
-    fn k_hlt_4_output_at_any_node_or_an_old_node_keeps_the_worker_alive() {
+    fn k_hlt_4_output_at_any_node_keeps_the_worker_alive() {
         let mut stalls = Stalls::default();
         let began = 100 * SECOND;
-        stalls.on_ping(&ping(0, Some(50_000), true), began);
+        stalls.on_ping(&ping(0, Some(50_000)), began);
         assert_eq!(stalls.silence(began, 110 * SECOND), 10 * SECOND);
-        assert!(stalls.is_complete());
-        stalls.on_ping(&ping(0, Some(2_000), false), 110 * SECOND);
+        stalls.on_ping(&ping(0, Some(2_000)), 110 * SECOND);
         assert_eq!(stalls.silence(began, 110 * SECOND), 2 * SECOND);
-        assert!(!stalls.is_complete());
     }
 }

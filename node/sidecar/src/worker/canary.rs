@@ -24,7 +24,6 @@ pub(crate) async fn run(incarnation: &WorkerIncarnation) -> String {
         return std::future::pending().await;
     };
     let dead_after = incarnation.settings.dead_after;
-    let mut has_warned = false;
     loop {
         while !incarnation.stalls().is_stalled(incarnation.age()) {
             sleep(CHECK_INTERVAL).await;
@@ -33,15 +32,8 @@ pub(crate) async fn run(incarnation: &WorkerIncarnation) -> String {
         let began = incarnation.age();
         let is_dead = async {
             while incarnation.stalls().is_stalled(incarnation.age()) {
-                let is_overdue =
-                    incarnation.stalls().silence(began, incarnation.age()) >= dead_after;
-                if is_overdue && incarnation.stalls().is_complete() {
+                if incarnation.stalls().silence(began, incarnation.age()) >= dead_after {
                     return true;
-                }
-                if is_overdue && !std::mem::replace(&mut has_warned, true) {
-                    tracing::warn!(
-                        "no canary has passed, but the worker is not restarted: a node is too old to report its output"
-                    );
                 }
                 sleep(CHECK_INTERVAL).await;
             }

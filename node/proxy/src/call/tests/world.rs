@@ -25,7 +25,7 @@ use pontoon_net::drain::Drain;
 use pontoon_net::socket::TcpStream;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::fault::Fault;
-use pontoon_proto::format::{SETTINGS_FORMAT, SHARES_FORMAT};
+use pontoon_proto::format::FORMAT;
 use pontoon_proto::id::{FunctionId, KeyId, RegionId, RequestId, TenantId, VersionId};
 use pontoon_proto::key::{self, KeyClass};
 use pontoon_raft::catalog::Catalog;
@@ -492,7 +492,7 @@ impl World {
             apply(&mut known, Command::CreateVersion(version));
         }
         if plan.shared {
-            let format = SHARES_FORMAT;
+            let format = FORMAT;
             apply(&mut known, Command::RaiseFormat { format });
             let share = Command::SetShare {
                 function: F,
@@ -531,7 +531,7 @@ impl World {
         };
         apply(&mut committed, Command::CreateVersion(new));
         if !plan.parties.is_empty() {
-            let format = SETTINGS_FORMAT;
+            let format = FORMAT;
             apply(&mut committed, Command::RaiseFormat { format });
         }
         for party in plan.parties {

@@ -9,10 +9,6 @@ use crate::timeouts;
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use pontoon_net::clock;
-use pontoon_proto::connect::GRACE_DEFAULT;
-use pontoon_proto::format::{
-    ISOLATION_FORMAT, RESERVATION_FORMAT, SCHEDULER_FORMAT, SERVERS_FORMAT,
-};
 use pontoon_proto::peer::pass_reply::Outcome;
 use pontoon_proto::worker::refused::Reason;
 use pontoon_proto::worker::{NodeMessage, Succession};
@@ -87,10 +83,10 @@ impl<'a> Control<'a> {
                 .is_key_valid(hello.grant.key)
                 .unwrap_or(hello.grant.key_valid),
             instance: hello.stream.instance,
-            grace_ms: self.grace().unwrap_or(GRACE_DEFAULT).as_millis() as u64,
+            grace_ms: self.grace().as_millis() as u64,
             host: hello.host.clone(),
             server: hello.server.clone(),
-            spare_after_ms: self.spare_after_ms(),
+            spare_after_ms: hello.spare_after_ms,
             drains: self.drains.clone(),
         };
         directories.attached().set(hello.worker, worker);
@@ -107,7 +103,7 @@ impl<'a> Control<'a> {
             .replica()
             .is_some_and(|replica| replica.worker(worker).is_some());
         let may_return = !matches!(self.end, Some(WorkerDead | SidecarStopped | Rejected));
-        let grace = self.grace().filter(|_| may_return && !is_recorded);
+        let grace = (may_return && !is_recorded).then(|| self.grace());
         self.port.directories.attached().close(worker, grace);
     }
 
@@ -153,34 +149,27 @@ impl<'a> Control<'a> {
         self.attached = Some(at);
         let attach = self.hello.attach(at, self.registration.number);
         let grant = self.hello.grant;
-        let command = match self.grace() {
-            None => attach,
-            Some(grace) => Command::Admit {
-                attach: Box::new(attach),
-                key: grant.key,
-                key_valid: directories
-                    .is_key_valid(grant.key)
-                    .unwrap_or(grant.key_valid),
-                serving: self.drains.get(&DrainReason::Health) != Some(&true),
-                sidecar: SidecarInfo {
-                    instance: self.hello.stream.instance,
-                    process: self.hello.process,
-                    takes_over: self.hello.succession == Succession::TakingOver,
-                    grace_ms: grace.as_millis() as u64,
-                    round_trip_us: self.heartbeat.round_trip().as_micros() as u64,
-                },
+        let admit = Command::Admit {
+            attach: Box::new(attach),
+            key: grant.key,
+            key_valid: directories
+                .is_key_valid(grant.key)
+                .unwrap_or(grant.key_valid),
+            serving: self.drains.get(&DrainReason::Health) != Some(&true),
+            sidecar: SidecarInfo {
+                instance: self.hello.stream.instance,
+                process: self.hello.process,
+                takes_over: self.hello.succession == Succession::TakingOver,
+                grace_ms: self.grace().as_millis() as u64,
+                round_trip_us: self.heartbeat.round_trip().as_micros() as u64,
             },
         };
-        let command = if self.records_hosts() {
-            Command::AdmitFrom {
-                admit: Box::new(command),
-                host: self.hello.host.clone(),
-                exclusive: !grant.stateless,
-            }
-        } else {
-            command
+        let command = Command::AdmitFrom {
+            admit: Box::new(admit),
+            host: self.hello.host.clone(),
+            exclusive: !grant.stateless,
         };
-        let command = match self.spare_after_ms() {
+        let command = match self.hello.spare_after_ms {
             Some(after_ms) => Command::AdmitSpare {
                 admit: Box::new(command),
                 after_ms,
@@ -199,28 +188,14 @@ impl<'a> Control<'a> {
         Box::pin(async move { attach_result(reply.await, grant.version) })
     }
 
-    /// Whether the entry format has the hosts of sidecars.
-    fn records_hosts(&self) -> bool {
-        self.grace().is_some() && self.port.directories.format() >= ISOLATION_FORMAT
-    }
-
-    /// The terms of a worker with sessions, once the entry format has them.
+    /// The terms of a worker with sessions.
     fn terms(&self) -> Option<Terms> {
         let directories = &self.port.directories;
         let grant = self.hello.grant;
-        let has_terms =
-            !grant.stateless && self.records_hosts() && directories.format() >= RESERVATION_FORMAT;
-        has_terms.then(|| Terms {
+        (!grant.stateless).then(|| Terms {
             protect_ms: directories.protect(grant.version).as_millis() as u64,
             recycling: self.hello.recycling,
         })
-    }
-
-    /// The delay of a spare worker, once the entry format has that.
-    fn spare_after_ms(&self) -> Option<u64> {
-        self.hello
-            .spare_after_ms
-            .filter(|_| self.records_hosts() && self.port.directories.format() >= SCHEDULER_FORMAT)
     }
 
     /// Whether the replica shows this attach. If not, the replica lags or the attach is lost. Proposing it again is right in both
@@ -230,17 +205,13 @@ impl<'a> Control<'a> {
         let known = replica.as_ref().and_then(|r| r.worker(self.hello.worker));
         let is_this =
             |a: &Attachment| Some(a.at) == self.attached && a.stream == self.registration.number;
-        // A worker that attached in an older format gets its contact, its host and its terms by another attach.
-        let lacks_contact = |r: &Arc<Directory>| {
-            r.contact(self.hello.worker).is_none()
-                || (self.records_hosts() && r.sidecar_host(self.hello.worker).is_none())
-                || (self.spare_after_ms().is_some() && r.spare_after(self.hello.worker).is_none())
-                || self
-                    .terms()
-                    .is_some_and(|terms| r.terms(self.hello.worker) != Some(terms))
+        // Another attach records changed terms.
+        let has_terms = |r: &Arc<Directory>| {
+            self.terms()
+                .is_none_or(|terms| r.terms(self.hello.worker) == Some(terms))
         };
         known.is_some_and(|worker| worker.attachments.iter().any(|a| a.open && is_this(a)))
-            && !(self.grace().is_some() && replica.as_ref().is_some_and(lacks_contact))
+            && replica.as_ref().is_some_and(has_terms)
     }
 
     /// Proposes the version's number of slots if the worker has another. Only the first of the worker's nodes does.
@@ -269,7 +240,6 @@ impl<'a> Control<'a> {
         if let Some(address) = &self.hello.server
             && let Some(replica) = self.replica()
             && replica.server(worker) != Some(address)
-            && self.port.directories.format() >= SERVERS_FORMAT
             && let Some(known) = replica.worker(worker)
             && replica.attached(known).next() == self.attached
         {
@@ -283,9 +253,8 @@ impl<'a> Control<'a> {
 
     /// Proposes the grace period and the measurements if the replica differs. Only the first of the worker's nodes does.
     pub(super) fn sync_contact(&mut self) {
-        let (worker, Some(replica), Some(grace)) =
-            (self.hello.worker, self.replica(), self.grace())
-        else {
+        let worker = self.hello.worker;
+        let Some(replica) = self.replica() else {
             return;
         };
         let first = replica
@@ -299,7 +268,7 @@ impl<'a> Control<'a> {
         let is_due = self
             .updated
             .is_none_or(|at| at.elapsed() >= UPDATE_INTERVAL);
-        let grace_ms = grace.as_millis() as u64;
+        let grace_ms = self.grace().as_millis() as u64;
         if contact.grace_ms != grace_ms
             || (heartbeat::has_changed(recorded, measured) && (is_due || measured > 2 * recorded))
             || (contact.resumed_tunnels < self.resumed_tunnels && is_due)

@@ -5,7 +5,7 @@ use super::claims::NameGrant;
 use super::guard::OpenGuard;
 use super::local_queues::Claim;
 use super::placement::Placement;
-use super::plan::{self, Proposal, RetryReason, Step};
+use super::plan::{self, RetryReason, Step};
 use super::queue::Dequeued;
 use super::{Attempt, Found, Open, Sessions, options};
 use crate::admission::CallRequest;
@@ -33,10 +33,6 @@ impl Sessions {
             return Err(Fault::RateExceeded);
         }
         let grant = open.name.take();
-        if open.request.name.is_some() && grant.is_none() && self.has_claims() {
-            // The format has risen during the wait.
-            return Ok(Attempt::Elsewhere(RetryReason::NoSlot));
-        }
         let GroupId::Region(region) = placement.group.id() else {
             return Err(Fault::Internal);
         };
@@ -49,7 +45,6 @@ impl Sessions {
         let mut guard = OpenGuard::new(self, open.request, (region, &placement.group), version);
         let catalog = self.0.cluster.catalog().state();
         let mut options = options::of(open.request, region, version, &catalog);
-        let format = catalog.format();
         drop(catalog);
         let envelope_key = options.envelope_key;
         // A tombstone that revokes the claim is written later than this, so it outlasts every copy of the open (H-12).
@@ -65,23 +60,20 @@ impl Sessions {
         }
 
         let at = self.0.cluster.at();
-        let command = plan::command(Proposal {
-            open: RankedOpen {
-                open: guard.record(open, &placement.version, placement.wait, (at, asked)),
-                options: OpenOptions {
-                    avoid: placement.avoid,
-                    user: Some(command::User {
-                        owner: open.request.owner,
-                        limit: self.user_limit_in(open.request, version, region),
-                    }),
-                    ..options
-                },
-                ranking: placement.ranking,
-                trial,
+        let ranked = RankedOpen {
+            open: guard.record(open, &placement.version, placement.wait, (at, asked)),
+            options: OpenOptions {
+                avoid: placement.avoid,
+                user: Some(command::User {
+                    owner: open.request.owner,
+                    limit: self.user_limit_in(open.request, version, region),
+                }),
+                ..options
             },
-            keeps_named: placement.keeps_named,
-            format,
-        });
+            ranking: placement.ranking,
+            trial,
+        };
+        let command = plan::command(ranked, placement.keeps_named);
         let command = match &grant {
             Some(grant) => grant.releasing(command),
             None => command,
@@ -207,11 +199,6 @@ impl OpenGuard<'_> {
             Step::Wait => {
                 sessions.report_wait(request, self.region, self.version, &self.group.state());
                 match self.wait_in_queue(request).await? {
-                    Dequeued::Bound(binding)
-                        if sessions.is_misplaced(request, self.version, binding.worker) =>
-                    {
-                        self.cancel(request, RetryReason::NoSlot).await?
-                    }
                     Dequeued::Bound(binding) => return Ok(ControlFlow::Continue(binding)),
                     Dequeued::Retry => Attempt::Elsewhere(RetryReason::NoSlot),
                     Dequeued::Move(site) => Attempt::Move(site),

@@ -85,7 +85,7 @@ impl Sessions {
         };
         let home = self.wait_for_group(lock.region, request.deadline).await?;
         if home.state().has_retired(request.function, lock.epoch) {
-            // A move under the rules of format 8 was interrupted.
+            // A cluster of format 8 may have stored an interrupted move of the names.
             return self
                 .lock_names(request, Some(lock.epoch))
                 .await

@@ -3,14 +3,13 @@
 use crate::admission::CallRequest;
 use crate::auth::identity::SessionScope;
 use pontoon_net::random;
-use pontoon_proto::format::{ACCESS_FORMAT, ISOLATION_FORMAT};
 use pontoon_proto::id::{RegionId, VersionId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::directory::command::{EnvelopeKey, NameClaim, OpenOptions};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The options for a session of `version` in `region`, as far as the catalog's format has them.
+/// The options for a session of `version` in `region`.
 pub(super) fn of(
     request: &CallRequest,
     region: RegionId,
@@ -22,7 +21,7 @@ pub(super) fn of(
     let has_session_header = catalog
         .interface(version)
         .is_some_and(|interface| interface.session_header.is_some());
-    let is_signed = private && has_session_header && catalog.format() >= ISOLATION_FORMAT;
+    let is_signed = private && has_session_header;
     let claim = |name| {
         // If the lock has left this region since the attempt began, the directory has retired it, and rejects epoch 0.
         let lock = catalog
@@ -45,7 +44,7 @@ pub(super) fn of(
         name: request.name.as_ref().map(claim),
         owner: private.then_some(owner),
         opened_by: (request.reach != SessionScope::Tenant).then_some(owner),
-        credential: (catalog.format() >= ACCESS_FORMAT).then(|| request.credential.clone()),
+        credential: Some(request.credential.clone()),
         envelope_key: is_signed.then(|| EnvelopeKey(random::bytes())),
     }
 }

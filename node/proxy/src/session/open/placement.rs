@@ -14,7 +14,6 @@ use crate::peer::{slots_ceded, user_key};
 use crate::tunnel::CallKind;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
-use pontoon_proto::format::{SCHEDULER_FORMAT, SPARED_NAMES_FORMAT};
 use pontoon_proto::id::{RegionId, VersionId, WorkerId};
 use pontoon_raft::catalog::command::Version;
 use pontoon_raft::directory::Directory;
@@ -221,34 +220,12 @@ impl Site {
             keeps_named: false,
         }
     }
-
-    /// The placement for a cluster whose directories know no rankings.
-    fn placement_without_ranking(&self, best: Rank, trial: Option<WorkerId>) -> Placement {
-        let avoid = match (trial, best.tier) {
-            (Some(trial), _) => self
-                .state
-                .ready_workers_of(self.version.id)
-                .filter(|id| *id != trial)
-                .take(WORKERS_MAX)
-                .collect(),
-            _ if best.is_last_resort => self.http1.clone(),
-            (None, Tier::LastChoice) => self.unusable(|state| !state.is_working()),
-            (None, Tier::Trial | Tier::Trusted) => self.unusable(|_| true),
-        };
-        Placement {
-            avoid,
-            ranking: Ranking::default(),
-            ..self.placement(false, trial)
-        }
-    }
 }
 
 impl Sessions {
     /// The versions and regions that an open may use now, best first.
     pub(super) fn sites(&self, request: &CallRequest) -> Vec<Site> {
         let mut sites: Vec<Site> = Vec::new();
-        // Avoiding workers needs format 7, which is also the format that introduced links.
-        let can_avoid = self.port().supports_links();
         let is_weighted = request.is_weighted(&self.0.cluster.catalog().state());
         for (
             Candidate {
@@ -264,7 +241,7 @@ impl Sessions {
             let same_region = sites.iter().find(|site| site.region == region);
             let position = same_region.map_or(sites.len() as u64, |site| site.position);
             let mut http1 = BTreeSet::new();
-            if can_avoid && request.kind == CallKind::Grpc {
+            if request.kind == CallKind::Grpc {
                 http1 = self.0.http1_workers.of(version.id, &state);
             }
             let draw = request
@@ -288,7 +265,7 @@ impl Sessions {
         {
             sites.iter_mut().for_each(|site| site.http1.clear());
         }
-        for version in request.versions.iter().filter(|_| can_avoid) {
+        for version in request.versions.iter() {
             for (worker, state) in self.health_states(version.id) {
                 let home = sites.iter_mut().find(|site| {
                     site.version.id == version.id && site.state.worker(worker).is_some()
@@ -383,12 +360,10 @@ impl Sessions {
         sites.retain(|site| self.is_within_user_limit(request, site, claimed.by_user));
         let mut rivals = CandidateFacts::default();
         sites.iter().for_each(|site| site.add_to(&mut rivals));
-        let can_spare = catalog.format() >= SPARED_NAMES_FORMAT;
         let keeps_named = |site: &Site| {
-            can_spare
-                && sites
-                    .iter()
-                    .any(|other| other.id() != site.id() && other.unused_slots() > 0)
+            sites
+                .iter()
+                .any(|other| other.id() != site.id() && other.unused_slots() > 0)
         };
         let slots = sites.iter().flat_map(|site| {
             let freeing = self.0.leaves.freeing(site.region, site.version.id) as u32;
@@ -399,10 +374,10 @@ impl Sessions {
                 .map(move |slots| (site, slots))
         });
         let slots = Vec::from_iter(slots);
-        let has_rankings = catalog.format() >= SCHEDULER_FORMAT;
         let would_be_misplaced = sites.iter().any(|site| {
-            let avoided = site.unusable(|state| !has_rankings && state == HealthState::Ejected);
-            avoided.iter().any(|id| site.state.free_slots_at(*id) > 0)
+            site.http1
+                .iter()
+                .any(|id| site.state.free_slots_at(*id) > 0)
         });
         let free: usize = slots.iter().map(|(_, (_, count, _))| *count as usize).sum();
         if would_be_misplaced && free <= claimed.by_all {
@@ -415,13 +390,9 @@ impl Sessions {
             return Ok(queue_site(&sites).map(|site| site.placement(true, None)));
         };
         let trial = worker.filter(|_| best.tier == Tier::Trial);
-        Ok(Some(if has_rankings {
-            Placement {
-                keeps_named: keeps_named(site),
-                ..site.placement(false, trial)
-            }
-        } else {
-            site.placement_without_ranking(best, trial)
+        Ok(Some(Placement {
+            keeps_named: keeps_named(site),
+            ..site.placement(false, trial)
         }))
     }
 
@@ -439,19 +410,6 @@ impl Sessions {
         self.sites(request)
             .iter()
             .any(|site| !site.http1.is_empty())
-    }
-
-    /// Whether a queue that knows no rankings has bound an open to an ejected worker, although there are others.
-    pub(super) fn is_misplaced(
-        &self,
-        request: &CallRequest,
-        version: VersionId,
-        worker: WorkerId,
-    ) -> bool {
-        self.0.cluster.catalog().state().format() < SCHEDULER_FORMAT
-            && !request.is_shared()
-            && self.health_states(version).get(&worker) == Some(&HealthState::Ejected)
-            && self.is_busy(request)
     }
 
     /// Whether the workers of an open are there, and busy rather than failed.

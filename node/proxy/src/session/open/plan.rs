@@ -2,7 +2,6 @@
 
 use crate::timeouts;
 use pontoon_proto::fault::Fault;
-use pontoon_proto::format::SCHEDULER_FORMAT;
 use pontoon_proto::id::RequestId;
 use pontoon_raft::directory::command::{Binding, Command, RankedOpen, Ranking, Reply};
 use pontoon_raft::group::{ProposeError, Proposed};
@@ -36,28 +35,14 @@ impl RetryReason {
     }
 }
 
-/// The contents of an open.
-pub(super) struct Proposal {
-    pub(super) open: RankedOpen,
-    /// It must not preempt a named session.
-    pub(super) keeps_named: bool,
-    /// The catalog's format.
-    pub(super) format: u16,
-}
-
-/// The oldest kind of command that can express the proposal in its format.
-pub(super) fn command(proposal: Proposal) -> Command {
-    let Proposal {
-        open,
-        keeps_named,
-        format,
-    } = proposal;
+/// The smallest command that expresses an open. With `keeps_named`, it must not preempt a named session.
+pub(super) fn command(open: RankedOpen, keeps_named: bool) -> Command {
     if keeps_named {
         Command::OpenKeepingNamed(Box::new(open))
-    } else if format >= SCHEDULER_FORMAT && open.ranking != Ranking::default() {
+    } else if open.ranking != Ranking::default() {
         Command::OpenRanked(Box::new(open))
     } else {
-        Command::open(open.open, open.options, format)
+        Command::OpenWith(Box::new((open.open, open.options)))
     }
 }
 
@@ -117,7 +102,6 @@ pub(super) fn after_reply(proposed: Result<Proposed<Reply>, ProposeError>) -> St
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pontoon_proto::format::ISOLATION_FORMAT;
     use pontoon_proto::id::{
         FunctionId, NodeBoot, NodeId, RegionId, TenantId, VersionId, WorkerId,
     };
@@ -152,49 +136,27 @@ mod tests {
     }
 
     #[test]
-    fn command_has_a_ranking_only_if_it_needs_one_and_the_format_allows_it() {
+    fn command_has_a_ranking_only_if_it_needs_one() {
         let plain = open(Ranking::default());
         let ranked = open(Ranking {
             suspects: [WorkerId::from_random([5; 16])].into(),
             ..Ranking::default()
         });
-        let without_ranking =
-            |format| Command::open(plain.open.clone(), OpenOptions::default(), format);
-        for (open, keeps_named, format, expected) in [
-            (
-                &plain,
-                false,
-                SCHEDULER_FORMAT,
-                without_ranking(SCHEDULER_FORMAT),
-            ),
+        let without_ranking = Box::new((plain.open.clone(), OpenOptions::default()));
+        for (open, keeps_named, expected) in [
+            (&plain, false, Command::OpenWith(without_ranking)),
             (
                 &ranked,
                 false,
-                ISOLATION_FORMAT,
-                without_ranking(ISOLATION_FORMAT),
-            ),
-            (
-                &ranked,
-                false,
-                SCHEDULER_FORMAT,
                 Command::OpenRanked(Box::new(ranked.clone())),
             ),
             (
                 &plain,
                 true,
-                SCHEDULER_FORMAT + 1,
                 Command::OpenKeepingNamed(Box::new(plain.clone())),
             ),
         ] {
-            let open = open.clone();
-            assert_eq!(
-                command(Proposal {
-                    open,
-                    keeps_named,
-                    format
-                }),
-                expected
-            );
+            assert_eq!(command(open.clone(), keeps_named), expected);
         }
     }
 

@@ -15,7 +15,6 @@ use futures::future::{OptionFuture, join_all};
 use pontoon_net::tasks::{self, Kind};
 use pontoon_net::{clock, random};
 use pontoon_proto::fault::Fault;
-use pontoon_proto::format::SCHEDULER_FORMAT;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Binding, Command, EndReason, Ranking};
 use pontoon_raft::group::Group;
@@ -169,8 +168,7 @@ impl OpenGuard<'_> {
             queued: state.queued(version),
             is_next: free > 0 && state.is_among_first(self.id, free),
             is_near_front: state.is_among_first(self.id, FIRST),
-            is_forbidden: !sessions.may_live(request, self.region, version)
-                || sessions.are_names_stranded(request),
+            is_forbidden: !sessions.may_live(request, self.region, version),
             has_only_failed_workers: here
                 .is_some_and(|site| !site.works() && state.has_worker(version))
                 && sites.iter().any(Site::works),
@@ -200,8 +198,7 @@ impl OpenGuard<'_> {
         let stored = state
             .ranking(version, node)
             .map(|ranking| Ranking::clone(ranking));
-        let is_outdated = stored.unwrap_or_default() != ranking
-            && sessions.cluster.catalog().state().format() >= SCHEDULER_FORMAT;
+        let is_outdated = stored.unwrap_or_default() != ranking;
         if is_outdated && sessions.rankings.is_due(&(site.region, version)) {
             let group = site.group.clone();
             tasks::spawn(Kind::Worker, "ranking", async move {

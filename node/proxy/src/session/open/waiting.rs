@@ -36,7 +36,7 @@ pub(super) struct Facts {
     pub(super) is_next: bool,
     /// Fewer opens than [`FIRST`] are ahead of it.
     pub(super) is_near_front: bool,
-    /// Its version may no longer run in this region, or its function's names have moved.
+    /// Its version may no longer run in this region.
     pub(super) is_forbidden: bool,
     /// All workers here have failed, and some elsewhere have not. The directory would use the failed ones.
     pub(super) has_only_failed_workers: bool,

@@ -228,10 +228,6 @@ impl Directories for Seen {
 
     async fn propose_to_catalog(&self, _command: pontoon_raft::catalog::command::Command) {}
 
-    fn format(&self) -> u16 {
-        pontoon_proto::format::FORMAT
-    }
-
     fn incarnation(&self) -> Option<[u8; 16]> {
         Some([5; 16])
     }
@@ -538,9 +534,5 @@ impl Fleet for NoFleet {
         _: &crate::health::Model,
     ) -> Vec<WorkerId> {
         Vec::new()
-    }
-
-    fn all_report_stalls(&self) -> bool {
-        true
     }
 }
