@@ -1,5 +1,6 @@
 """Finds the binaries of the releases in `released/releases.toml`, or builds the last one. As a program, it only does that."""
 
+import lzma
 import os
 import shutil
 import subprocess
@@ -24,7 +25,11 @@ class Release:
         return f"pontoon-{self.commit}"
 
 
-RELEASES = [Release(**row) for row in tomllib.loads((ROOT / "node/tests/released/releases.toml").read_text())["releases"]]
+LISTING = tomllib.loads((ROOT / "node/tests/released/releases.toml").read_text())
+RELEASES = [Release(**row) for row in LISTING["releases"]]
+BY_VERSION = {release.version: release for release in RELEASES}
+LAST = RELEASES[-1]
+SIDECAR_FLOOR = BY_VERSION[LISTING["sidecar_floor"]]
 
 
 def build(release: Release) -> Path:
@@ -53,15 +58,22 @@ def build(release: Release) -> Path:
 
 def find() -> dict[Release, Path]:
     """The binary of each release to compare, which may be compressed with xz. The last release is always among them."""
-    last = RELEASES[-1]
     directory = os.environ.get(VARIABLE)
     if not directory:
-        return {last: build(last)}
+        return {LAST: build(LAST)}
     candidates = ((release, Path(directory, release.file_name + suffix)) for release in RELEASES for suffix in (".xz", ""))
     found = {release: path.resolve() for release, path in candidates if path.is_file()}
-    if last not in found:
-        sys.exit(f"compat: {directory} lacks {last.version}: add it as {last.file_name} or {last.file_name}.xz, or unset {VARIABLE} to build it")
+    if LAST not in found:
+        sys.exit(f"compat: {directory} lacks {LAST.version}: add it as {LAST.file_name} or {LAST.file_name}.xz, or unset {VARIABLE} to build it")
     return found
+
+
+def unpack(release: Release, file: Path, directory: Path) -> Path:
+    """Copies a binary that `find` has returned into a directory, as an executable."""
+    binary = directory / release.file_name
+    binary.write_bytes(lzma.decompress(file.read_bytes()) if file.suffix == ".xz" else file.read_bytes())
+    binary.chmod(0o755)
+    return binary
 
 
 if __name__ == "__main__":

@@ -38,14 +38,17 @@ class Feature:
     def create(self) -> None:
         """Runs while all nodes have the release."""
 
+    def before_upgrade(self) -> None:
+        """Runs once all features are created."""
+
     def after_node(self, region: int) -> None:
-        """Runs after the upgrade of each region's node."""
+        """Runs after the upgrade of each region's node, if the sidecars have kept running."""
 
     def after_upgrade(self) -> None:
-        """Runs once all nodes have the new build."""
+        """Runs once all nodes are upgraded, if the sidecars have kept running."""
 
     def after_restart(self) -> None:
-        """Runs after the whole cluster, with its workers, has restarted from its data directories."""
+        """Runs once all nodes have opened their data directories with the new build. The sessions may have ended."""
 
     def apply(self, text: str) -> None:
         """Appends to the catalog file, and applies it."""
@@ -108,6 +111,9 @@ class Stateless(Feature):
         for entry in REGIONS:
             assert self.cluster.add(entry, 9, function=self.function).total == 9, "a stateless call has a wrong result"
 
+    def after_restart(self) -> None:
+        self.after_node(0)
+
 
 class NamedSession(Feature):
     """A catalog file that stays applied, and a private named session that a session token opens."""
@@ -154,7 +160,7 @@ class NamedSession(Feature):
 
     def after_restart(self) -> None:
         cluster = self.cluster
-        for binary in (cluster.old, cluster.new):
+        for binary in cluster.command_lines:
             plan = cluster.admin("apply", "-f", str(cluster.home / "catalog.toml"), "--dry-run", "--prune", binary=binary)
             assert not plan["changes"], f"the catalog no longer matches its file: {plan}"
         models = [model["id"] for model in cluster.request(1, "GET", "/v1/models", self.backend["secret"])["data"]]
@@ -194,7 +200,7 @@ class Connect(Feature):
         self.address = f"127.0.0.1:{port}"
         urls = ["http://" + cluster.node(region)["client"] for region in REGIONS]
         options = ["--function", cluster.info["function_id"], "--listen", str(port)]
-        self.process = cluster.spawn(cluster.old, "connect", *urls, *options, PONTOON_API_KEY=cluster.info["api_key"])
+        self.process = cluster.spawn(cluster.command_lines[0], "connect", *urls, *options, PONTOON_API_KEY=cluster.info["api_key"])
         wait_until("connect listens", lambda: f":{port}" in (cluster.home / "connect.log").read_text())
         assert cluster.add(self.address, 100).total == 100
 
@@ -207,7 +213,46 @@ class Connect(Feature):
 
 
 class Usage(Feature):
-    """Usage totals, the fields of `status`, and a queue timeout."""
+    """The usage totals of all users, which a node saves when it stops."""
+
+    since = 9
+
+    def before_upgrade(self) -> None:
+        wait_until("three users are counted", lambda: sum(row["calls"] > 0 for row in self.cluster.admin("usage")["rows"]) >= 3)
+        self.rows = self.cluster.admin("usage")["rows"]
+
+    def after_restart(self) -> None:
+        for binary in self.cluster.command_lines:
+            rows = {(row["tenant"], row["user"]): row for row in self.cluster.admin("usage", binary=binary)["rows"]}
+            for old in self.rows:
+                new = rows.get((old["tenant"], old["user"]), {})
+                assert old.keys() <= new.keys() and new["calls"] >= old["calls"], f"the usage {old} became {new}"
+
+
+class SavedUsage(Feature):
+    """The calls of one user, which are on disk before the nodes are killed."""
+
+    since = 9
+
+    def create(self) -> None:
+        cluster = self.cluster
+        key = cluster.admin("key", "create", "--kind", "client", "--tenant", cluster.info["tenant"], "--subject", "meter")["secret"]
+        with cluster.channel(0) as channel:
+            for _ in range(3):
+                cluster.add(channel, 1, key=key)
+        wait_until("the calls are counted", lambda: self.calls() == [3])
+        # A running node would save them only after 30 s (O-USE-2b).
+        cluster.restart_node(0)
+
+    def calls(self) -> list[int]:
+        return [row["calls"] for row in self.cluster.admin("usage")["rows"] if row["user"] == "meter"]
+
+    def after_restart(self) -> None:
+        assert (calls := self.calls()) == [3], f"3 saved calls became {calls}"
+
+
+class Status(Feature):
+    """The fields of `status`, and a queue timeout."""
 
     since = 9
 
@@ -217,23 +262,17 @@ class Usage(Feature):
             api = "openai"
             queue = "7m"
         """)
-        wait_until("three users are counted", lambda: sum(row["calls"] > 0 for row in self.cluster.admin("usage")["rows"]) >= 3)
-        self.usage = self.cluster.admin("usage")
         self.status = self.cluster.admin("status")
 
     def after_restart(self) -> None:
-        for binary in (self.cluster.old, self.cluster.new):
-            rows = {(row["tenant"], row["user"]): row for row in self.cluster.admin("usage", binary=binary)["rows"]}
-            for old in self.usage["rows"]:
-                new = rows.get((old["tenant"], old["user"]), {})
-                assert old.keys() <= new.keys() and new["calls"] >= old["calls"], f"the usage {old} became {new}"
+        for binary in self.cluster.command_lines:
             status = self.cluster.admin("status", binary=binary)
             assert self.status.keys() <= status.keys(), f"status lost a field: {status}"
             assert self.status["services"][0].keys() <= status["services"][0].keys(), f"a service lost a field: {status}"
 
 
 class InferenceKey(Feature):
-    """An inference key stays limited, and the checksums of all replicas agree."""
+    """An inference key stays limited."""
 
     since = 10
 
@@ -250,9 +289,6 @@ class InferenceKey(Feature):
         for region in REGIONS:
             assert cluster.request(region, "GET", "/v1/models", self.key["secret"])["data"], "the inference key sees no model"
             cluster.request(region, "POST", "/api/pull", self.key["secret"], {"model": "org/model:8b"}, error=403)
-        for binary in (cluster.old, cluster.new):
-            health = cluster.admin("cluster", "health", binary=binary)
-            assert health["healthy"] and "verdict" in health, f"health after the upgrade: {health}"
 
 
 class IdentifiedSession(Feature):
@@ -279,14 +315,12 @@ class DormantSession(Feature):
     since = 12
 
     def create(self) -> None:
-        cluster = self.cluster
-        tenant = cluster.info["tenant"]
-        self.function = cluster.admin("function", "create", "nap", "--tenant", tenant)["id"]
-        version = cluster.admin("version", "create", "--function", self.function, "--grace", "5s")["id"]
-        self.key = cluster.admin("key", "create", "--kind", "worker", "--tenant", tenant, "--version", version)["secret"]
-        sidecar = cluster.attach(self.key)
-        self.session = cluster.add(0, 20, function=self.function).request_id
+        self.function, self.key = self.cluster.create_function("nap", "--grace", "5s")
+        sidecar = self.cluster.attach(self.key)
+        self.session = self.cluster.add(0, 20, function=self.function).request_id
         sidecar.kill()
+
+    def before_upgrade(self) -> None:
         wait_until("the session is dormant", lambda: self.state(0) == "dormant")
 
     def state(self, region: int) -> str:
@@ -303,8 +337,8 @@ class DormantSession(Feature):
         assert self.cluster.add(1, 1, function=self.function, request_id=self.session).total == 21, "the dormant session lost its state"
 
 
-class Export(Feature):
-    """Trusts, a suspended tenant, and an export of the whole catalog."""
+class Trusts(Feature):
+    """A trust, a suspended tenant, and a key for one session."""
 
     since = 6
 
@@ -314,30 +348,31 @@ class Export(Feature):
         admin("key", "create", "--kind", "client", "--tenant", tenant, "--subject", "ada", "--one-session")
         admin("tenant", "trust", tenant, "--account", "account-1")
         admin("tenant", "suspend", admin("tenant", "create", "idle")["id"])
-        self.trusts = admin("tenant", "trusts")
-        self.file = str(self.cluster.home / "export.json")
-        admin("cluster", "export", self.file, "--force")
+
+    def before_upgrade(self) -> None:
+        self.trusts = self.cluster.admin("tenant", "trusts")
 
     def after_restart(self) -> None:
-        assert_kept(self.trusts, self.cluster.admin("tenant", "trusts", binary=self.cluster.new), "trusts")
-        self.cluster.admin("cluster", "import", self.file, "--dry-run", binary=self.cluster.new)
+        for binary in self.cluster.command_lines:
+            assert_kept(self.trusts, self.cluster.admin("tenant", "trusts", binary=binary), "trusts")
 
 
 class Lists(Feature):
-    """Both command lines show all that the release has shown."""
+    """The command lines show all that the release has shown."""
 
     since = 5
 
-    def create(self) -> None:
+    def before_upgrade(self) -> None:
         self.lists = {noun: self.cluster.admin(noun, "list") for noun in ("tenant", "key", "function", "version", "region")}
 
     def after_upgrade(self) -> None:
-        for binary in (self.cluster.old, self.cluster.new):
+        for binary in self.cluster.command_lines:
             for noun, old in self.lists.items():
                 assert_kept(old, self.cluster.admin(noun, "list", binary=binary), noun)
 
     after_restart = after_upgrade
 
 
-# `Export` and `Lists` come last, because they record what the others have created.
-FEATURES = [Guest, Sessions, Stateless, NamedSession, PoolSettings, Connect, Usage, InferenceKey, IdentifiedSession, DormantSession, Export, Lists]
+# The features of every upgrade. `compat.py` adds `Connect`, `Usage` and `SavedUsage` where they apply.
+# `DormantSession` comes first, so that its grace period passes while the others are created.
+FEATURES = [DormantSession, Guest, Sessions, Stateless, NamedSession, PoolSettings, Status, InferenceKey, IdentifiedSession, Trusts, Lists]

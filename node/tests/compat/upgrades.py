@@ -1,0 +1,119 @@
+"""The ways from a release to this build: live from the last release, and from an older one with all nodes down or through the last."""
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from released_binaries import LAST, SIDECAR_FLOOR, Release
+from released_features import Feature, Sessions, assert_kept
+from replicas import assert_agreement, assert_same_hashes
+from upgraded_cluster import REGIONS, Cluster, wait_until
+
+
+def fill(cluster: Cluster, release: Release, kinds: Iterable[type[Feature]]) -> list[Feature]:
+    """Starts a cluster of the release, and creates those features that it has."""
+    cluster.start()
+    # 0.1.0 reports that it is ready before it has raised its format.
+    cluster.wait_for_format(release.format)
+    features = [kind(cluster) for kind in kinds if kind.since <= release.format]
+    for feature in features:
+        feature.create()
+    for feature in features:
+        feature.before_upgrade()
+    return features
+
+
+def wait_for_newest_format(cluster: Cluster) -> None:
+    cluster.wait_for_format(cluster.admin("cluster", "show")["format_supported"])
+
+
+def roll_from_last(cluster: Cluster, features: list[Feature], new: Path) -> None:
+    """Upgrades the nodes one at a time while the features are used, and compares the replicas after each."""
+    cluster.install(new)
+    cluster.command_lines.append(new)
+    for region in REGIONS:
+        cluster.restart_node(region)
+        for feature in features:
+            feature.after_node(region)
+        assert_same_hashes(cluster)
+    wait_for_newest_format(cluster)
+    for feature in features:
+        feature.after_upgrade()
+
+
+def check_stored(cluster: Cluster, features: list[Feature]) -> None:
+    for feature in features:
+        feature.after_restart()
+    assert_agreement(cluster)
+
+
+def check_live(cluster: Cluster, features: list[Feature], new: Path) -> None:
+    """The last release's command line, sidecars and `connect` keep working during the upgrade. Then the whole cluster restarts."""
+    roll_from_last(cluster, features, new)
+    cluster.stop()
+    cluster.start()
+    check_stored(cluster, features)
+
+
+def assert_still_open(cluster: Cluster, session: dict[str, Any]) -> None:
+    """Checks that the directory has a session with its owner and slot. Without its sidecar it doesn't expire (K-ATT-6b, K-ATT-9)."""
+    shown = cluster.admin("session", "show", session["request_id"])
+    assert shown["state"] in ("bound", "held", "dormant"), f"the session {session} became {shown}"
+    assert_kept({name: session[name] for name in session.keys() - {"state", "entered_at"}}, shown, "session")
+
+
+def check_killed(cluster: Cluster, release: Release, features: list[Feature], new: Path) -> int:
+    """All nodes are killed with open sessions, and this build opens their data directories. Returns the number of sessions.
+
+    Sidecars that this build supports keep running, so their sessions must keep their state. Older ones are replaced.
+    """
+    keeps_sidecars = release.format >= SIDECAR_FLOOR.format
+    with cluster.channel(0) as connected:
+        bound = cluster.add(connected, 1).request_id
+        wait_until("the new session is listed", lambda: bound in (row["request_id"] for row in cluster.admin("session", "list")))
+        sessions = cluster.admin("session", "list")
+        cluster.control_nodes("kill")
+    if not keeps_sidecars:
+        cluster.kill_sidecars()
+
+    cluster.install(new)
+    cluster.command_lines = [new]
+    cluster.control_nodes("start")
+    wait_for_newest_format(cluster)
+    for session in sessions:
+        assert_still_open(cluster, session)
+    if keeps_sidecars:
+        for feature in features:
+            feature.after_node(0)
+            feature.after_upgrade()
+    else:
+        cluster.start_sidecars()
+    check_stored(cluster, features)
+    return len(sessions)
+
+
+def skip_drain_notice(config: Path) -> None:
+    """Adds the setting that `pontoon dev` writes from 0.2.0 on. Without it, a node of those releases takes 8 s to stop."""
+    text = config.read_text()
+    if "drain_notice_ms" not in text:
+        config.write_text(text.replace("[limits]\n", "[limits]\ndrain_notice_ms = 0\n"))
+
+
+def check_through_last(cluster: Cluster, features: list[Feature], last: Path, new: Path) -> None:
+    """An older cluster rolls to the last release, with its sidecars, and from there to this build."""
+    cluster.install(last)
+    for region in REGIONS:
+        skip_drain_notice(cluster.config(region))
+        cluster.restart_node(region)
+        for feature in features:
+            feature.after_node(region)
+    cluster.command_lines = [last]
+    cluster.wait_for_format(LAST.format)
+    cluster.kill_sidecars()
+    cluster.start_sidecars()
+    assert_same_hashes(cluster)
+
+    sessions = Sessions(cluster)
+    sessions.create()
+    roll_from_last(cluster, [sessions], new)
+    check_stored(cluster, features)
