@@ -113,18 +113,8 @@ pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// last one is still unconfirmed.
 pub(crate) const IDLE_RENEW_MARGIN: Duration = Duration::from_millis(3_500);
 
-/// A report has reached the sidecar if its credit stream still works this much later, because the lease was renewed since.
-pub(crate) const REPORT_CONFIRMED: Duration = Duration::from_secs(10);
-
 /// The silence after which a relaying node gets no new calls.
 pub(crate) const RELAY_AVOIDED: Duration = Duration::from_secs(3);
-
-/// The silence after which the stateless calls through it are aborted.
-pub(crate) const RELAY_DEAD: Duration = Duration::from_secs(6);
-
-// Their credits return within 10 s (K-CRD-1). Nodes notice the silence up to 2 s late: the interval and timeout of a ping.
-const _: () = assert!(ms(RELAY_AVOIDED) < ms(RELAY_DEAD));
-const _: () = assert!(2_000 + ms(RELAY_DEAD) + ms(RENEW_INTERVAL) < 10_000);
 
 #[cfg(test)]
 mod sidecar {
@@ -138,6 +128,5 @@ mod sidecar {
     const _: () = assert!(3 * ms(SIDECAR_GROUP) < ms(sidecar::WELCOME));
     const _: () = assert!(ms(IDLE_RENEW_MARGIN) + ms(RENEW_INTERVAL) < ms(sidecar::LEASE));
     const _: () = assert!(ms(CREDIT_STREAM) < ms(sidecar::RECLAIM_AFTER));
-    const _: () = assert!(ms(sidecar::LEASE) + ms(CREDIT_STREAM) <= ms(REPORT_CONFIRMED));
     const _: () = assert!(ms(sidecar::LEASE) + ms(RENEW_INTERVAL) < ms(sidecar::RECLAIM_AFTER));
 }

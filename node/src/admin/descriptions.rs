@@ -27,7 +27,6 @@ pub(super) fn tunnel(closed: &Closed) -> String {
         "protocol" => "the worker violated the HTTP/2 protocol",
         "broken" => "the connection to the worker was lost",
         "silent" => "the worker stopped responding",
-        "relay_leaving" => "the node that relayed the tunnel was shutting down",
         other => other,
     }
     .to_owned();

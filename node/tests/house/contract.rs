@@ -27,10 +27,6 @@ const UNTESTED: &[(&str, &str)] = &[
         "No test counts the worker's connections while its sidecar has only idle links.",
     ),
     (
-        "K-CON-4b",
-        "No test silently drops the path of a tunnel without links and times its detection.",
-    ),
-    (
         "K-END-3d",
         "Only the release check can run this platform's code: see chaos/platforms/mac_checks.py.",
     ),

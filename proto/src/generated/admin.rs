@@ -695,7 +695,7 @@ pub struct Close {
     #[prost(string, tag = "6")]
     pub request_id: ::prost::alloc::string::String,
     /// Of a tunnel: session_ended, released, node_stopping, worker_closed, worker_goaway, protocol, broken,
-    /// silent, relay_leaving. Of a control stream: node_stopping, sidecar_closed, silent, broken,
+    /// silent. Of a control stream: node_stopping, sidecar_closed, silent, broken,
     /// replaced, sidecar_stopped, second_hello, worker_dead, key_invalid, refused.
     #[prost(string, tag = "7")]
     pub reason: ::prost::alloc::string::String,

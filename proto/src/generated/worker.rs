@@ -583,10 +583,6 @@ pub struct Demand {
     /// Calls in flight that began under earlier credit streams of this lease. Each holds its credit until it ends.
     #[prost(uint32, tag = "7")]
     pub carried: u32,
-    /// The request ids of relayed tunnels that the node has closed. An unresponsive relay doesn't pass that on, so the sidecar
-    /// resets them.
-    #[prost(bytes = "bytes", repeated, tag = "8")]
-    pub abandoned: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// The worker's current number of slots; 0 up to 0.2.0.
     #[prost(uint32, tag = "9")]
     pub slots: u32,
@@ -595,7 +591,7 @@ pub struct Demand {
     pub model: ::core::option::Option<u32>,
 }
 /// On a credit stream, from the sidecar, in the same form.
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Grant {
     /// So many more calls may be under way.
     #[prost(uint32, tag = "1")]
@@ -609,10 +605,7 @@ pub struct Grant {
     /// The tickets of tunnels that could not be made.
     #[prost(string, repeated, tag = "4")]
     pub failed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Tunnels that have ended.
-    #[prost(message, repeated, tag = "5")]
-    pub ended: ::prost::alloc::vec::Vec<EndedTunnel>,
-    /// Set if the credits are leased: the node may begin calls until its clock, as in LeaseRequest, reaches this.
+    /// The end of the lease: the node may begin calls until its clock, as in LeaseRequest, reaches this.
     #[prost(uint64, optional, tag = "6")]
     pub valid_until_ms: ::core::option::Option<u64>,
     /// Only in the first grant of a stream: the sidecar did not know the lease, so its earlier tunnels are closed.
@@ -624,17 +617,6 @@ pub struct Grant {
     /// Set if another node has reported a `model` that differs from the previous one.
     #[prost(uint32, optional, tag = "9")]
     pub model: ::core::option::Option<u32>,
-}
-/// The end of a tunnel for calls without sessions. A call whose first byte comes behind those that the worker was sent was
-/// never begun.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EndedTunnel {
-    /// The request id of the tunnel's `OpenTunnel`.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub request_id: ::prost::bytes::Bytes,
-    /// The number of bytes that the worker was sent.
-    #[prost(uint64, tag = "2")]
-    pub delivered: u64,
 }
 /// Notifies the sidecar that a session has ended.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

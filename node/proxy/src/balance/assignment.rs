@@ -319,11 +319,8 @@ impl Assignment {
     }
 
     /// Whether the worker has certainly seen nothing of the call, after its tunnel broke.
-    pub(crate) async fn is_undelivered(&self) -> bool {
-        match &self.slot {
-            Some(slot) => slot.is_undelivered().await,
-            None => true,
-        }
+    pub(crate) fn is_undelivered(&self) -> bool {
+        self.slot.as_ref().is_none_or(Slot::is_undelivered)
     }
 
     /// Waits for a slot. Before its first attempt, the call moves to another version that has a free one.

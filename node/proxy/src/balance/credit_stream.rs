@@ -4,8 +4,8 @@
 //! Credits are leased. The node sends its clock once a second, or every other second without calls. Each grant states until
 //! when, by that clock, calls may begin.
 //!
-//! If the lease expires, the stream counts as dead and is replaced; calls in flight continue. A sidecar of 0.2.0
-//! grants no lease, so its stream never times out. The other end is `calls.rs` of the sidecar.
+//! If the lease expires, the stream counts as dead and is replaced; calls in flight continue.
+//! The other end is `calls.rs` of the sidecar.
 
 use super::pool;
 use super::version::Version;
@@ -15,7 +15,7 @@ use crate::port::DialFor;
 use crate::timeouts;
 use crate::tunnel::Transport;
 use crate::upstream::StatelessWorker;
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use futures::future::OptionFuture;
 use pontoon_net::{clock, messages, random, tasks};
 use pontoon_proto::connect::WorkerProtocol;
@@ -47,21 +47,8 @@ struct Lease<'a> {
     peers: Peers,
     /// The start of the lease's clock.
     epoch: Instant,
-    /// Whether the current stream was opened with a request for a lease.
-    is_requested: bool,
-    terms: GrantState,
-    /// The ids of abandoned tunnels that the sidecar may not have received, each with the time of its last report. The stream
-    /// often passes the same unresponsive relay as the tunnels, so the next stream repeats them.
-    unconfirmed: Vec<(Instant, Bytes)>,
-}
-
-/// The sidecar's terms, by its last grant.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum GrantState {
-    Unknown,
-    /// Credits don't expire.
-    Unlimited,
-    Until(Instant),
+    /// The end of the lease, by the sidecar's last grant; `None` before the first.
+    until: Option<Instant>,
 }
 
 /// Keeps a credit stream to a worker open.
@@ -75,9 +62,7 @@ pub(super) async fn run(link: Arc<StatelessWorker>, version: Arc<Version>, peers
         version,
         peers,
         epoch: clock::now(),
-        is_requested: false,
-        terms: GrantState::Unknown,
-        unconfirmed: Vec::new(),
+        until: None,
     };
     let mut reason = DialFor::CreditStream;
     loop {
@@ -88,7 +73,6 @@ pub(super) async fn run(link: Arc<StatelessWorker>, version: Arc<Version>, peers
             .is_some_and(|one| !one.has_local_calls());
         let permit = may_wait.then(|| link.upstream.port.dial_permit(link.to, reason));
         let permit = OptionFuture::from(permit).await;
-        lease.is_requested = all_nodes_know_leases(link);
         let Some((slots, carried)) = version
             .lock()
             .worker(worker)
@@ -96,11 +80,11 @@ pub(super) async fn run(link: Arc<StatelessWorker>, version: Arc<Version>, peers
         else {
             return;
         };
-        let request = lease.is_requested.then(|| LeaseRequest {
+        let request = LeaseRequest {
             id,
             sent_ms: lease.clock(),
             carried,
-        });
+        };
         let dial = Box::pin(link.dial_credit_stream(slots, request));
         let dialed = match permit {
             Some(permit) => permit.run(dial).await,
@@ -131,12 +115,6 @@ pub(super) async fn run(link: Arc<StatelessWorker>, version: Arc<Version>, peers
     }
 }
 
-/// Whether the cluster has format 7. A node of 0.2.0 drops the lease from a request that it forwards, so the sidecar would let
-/// that lease expire, and reset the calls in flight.
-fn all_nodes_know_leases(link: &StatelessWorker) -> bool {
-    link.upstream.port.directories.incarnation().is_some()
-}
-
 impl Lease<'_> {
     /// Milliseconds since the epoch.
     fn clock(&self) -> u64 {
@@ -156,11 +134,7 @@ impl Lease<'_> {
         let mut reported: Option<(u32, u32, u32, u32)> = None;
         // The time of the next report.
         let mut due: Option<Instant> = None;
-        if let GrantState::Until(_) = self.terms {
-            self.terms = GrantState::Until(clock::now() + timeouts::CREDIT_STREAM);
-        }
-        let mut abandoned: Vec<Bytes> = self.unconfirmed.drain(..).map(|(_, id)| id).collect();
-        self.remember(&abandoned);
+        self.until = self.until.map(|_| clock::now() + timeouts::CREDIT_STREAM);
         loop {
             let mut renews = false;
             tokio::select! {
@@ -180,40 +154,26 @@ impl Lease<'_> {
                 }
                 () = sleep_until(due.unwrap_or_else(clock::now)), if due.is_some() => due = None,
                 _ = renew.tick() => {
-                    if matches!(self.terms, GrantState::Until(until) if until <= clock::now()) {
+                    if self.until.is_some_and(|until| until <= clock::now()) {
                         return Err(io::Error::new(io::ErrorKind::TimedOut, "the lease was not renewed"));
                     }
                     if relay.is_some_and(|relay| link.upstream.port.nodes.avoids(relay)) {
                         return Err(io::Error::other("the node that relays it drains or is unresponsive"));
                     }
-                    if !self.is_requested && all_nodes_know_leases(link) {
-                        return Err(io::Error::other("the cluster now supports leases"));
-                    }
                     renews = self.needs_renewal();
-                    // A sidecar of 0.2.0 would deliver aborted calls when the relay resumes, in addition to their successors.
-                    let new = link.abandoned(matches!(self.terms, GrantState::Until(_)));
-                    self.unconfirmed.retain(|(sent, _)| sent.elapsed() < timeouts::REPORT_CONFIRMED);
-                    self.remember(&new);
-                    abandoned.extend(new);
                 }
             }
             let tunnels = link.take_orders();
             let (demand, idle_at) = version.lock().demand(worker, clock::now());
             let waiting = demand.waiting;
             let calls = Some((demand.active, demand.waiting, demand.carried, demand.slots));
-            if renews
-                || !abandoned.is_empty()
-                || calls != reported
-                || demand.returned > 0
-                || !tunnels.is_empty()
-            {
+            if renews || calls != reported || demand.returned > 0 || !tunnels.is_empty() {
                 let sent_ms = self.clock();
                 messages::send(
                     &mut stream,
                     &Demand {
                         tunnels,
                         sent_ms,
-                        abandoned: std::mem::take(&mut abandoned),
                         ..demand
                     },
                 )
@@ -227,18 +187,14 @@ impl Lease<'_> {
     }
 
     fn needs_renewal(&self) -> bool {
-        match self.terms {
-            GrantState::Unknown => true,
-            GrantState::Unlimited => false,
-            GrantState::Until(until) => {
-                until < clock::now() + timeouts::IDLE_RENEW_MARGIN
-                    || self
-                        .version
-                        .lock()
-                        .worker(self.link.to.worker)
-                        .is_some_and(|one| one.has_local_calls())
-            }
-        }
+        let has_calls = |worker: &mut Worker| worker.has_local_calls();
+        self.until
+            .is_none_or(|until| until < clock::now() + timeouts::IDLE_RENEW_MARGIN)
+            || self
+                .version
+                .lock()
+                .worker(self.link.to.worker)
+                .is_some_and(has_calls)
     }
 
     /// Asks another node to return idle credits, which saves the round trip of the sidecar's own request.
@@ -255,20 +211,13 @@ impl Lease<'_> {
         });
     }
 
-    fn remember(&mut self, abandoned: &[Bytes]) {
-        let now = clock::now();
-        self.unconfirmed
-            .extend(abandoned.iter().map(|id| (now, id.clone())));
-    }
-
     fn apply(&mut self, grant: &Grant) {
         let link = self.link;
         let worker = self.link.to.worker;
-        if grant.new_lease && matches!(self.terms, GrantState::Until(_)) {
+        if grant.new_lease && self.until.is_some() {
             link.abort();
         }
-        self.terms =
-            pool::valid_until(grant, self.epoch).map_or(GrantState::Unlimited, GrantState::Until);
+        self.until = pool::valid_until(grant, self.epoch);
         let affects_choice = self
             .version
             .lock()

@@ -287,11 +287,11 @@ impl Slot {
     }
 
     /// Whether the worker has certainly seen nothing of the call, after its tunnel broke.
-    pub(super) async fn is_undelivered(&self) -> bool {
+    pub(super) fn is_undelivered(&self) -> bool {
         let Some((tunnel, _, before)) = &self.tunnel else {
             return true;
         };
-        let delivered = self.link.delivered(tunnel).await;
+        let delivered = tunnel.state.delivered();
         let is_undelivered = delivered.is_some_and(|delivered| delivered <= *before);
         // A worker that has read the request may have closed the connection because of it.
         if is_undelivered {
@@ -321,7 +321,7 @@ impl Drop for Slot {
         }
         let mut pool = self.version.lock();
         if pool.worker_of(self.credit).is_some() {
-            // A sidecar of 0.2.0 frees the credits of an earlier stream only when all its tunnels have closed.
+            // The tunnels of an earlier credit stream close, because their lease may have ended.
             if let Some((tunnel, kind, _)) = self.tunnel.take() {
                 self.link.release(kind, tunnel);
             }

@@ -91,7 +91,7 @@ pub(super) struct Stream {
     elsewhere: u32,
     /// When a grant last showed fewer of them.
     freed: Option<Instant>,
-    /// The end of the lease; `None` for a sidecar that grants credits without one.
+    /// The end of the lease; `None` before the first grant.
     valid_until: Option<Instant>,
     /// Credits for which other nodes wait.
     pub(super) wanted: u32,

@@ -220,7 +220,7 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
             };
             let attempt = FailedAttempt {
                 number: exchange.attempts,
-                delivery: delivery(exchange, &prepared.located, sent_to, is_harmless).await,
+                delivery: delivery(exchange, &prepared.located, sent_to, is_harmless),
                 target: target(&prepared.located.backend, exchange),
                 has_request: exchange.can_repeat(),
             };
@@ -606,7 +606,7 @@ fn target<H: SessionHandle>(backend: &Backend<H>, exchange: &Exchange) -> Target
 }
 
 /// Finds out whether the worker may have acted on the attempt that has just failed, which was `sent_to` this id.
-async fn delivery<H: SessionHandle>(
+fn delivery<H: SessionHandle>(
     exchange: &mut Exchange,
     located: &Located<H>,
     sent_to: RequestId,
@@ -616,7 +616,7 @@ async fn delivery<H: SessionHandle>(
         _ if is_harmless => Delivery::Harmless,
         Backend::Stateless(assignment) => {
             let has_responded = exchange.keeps_errors && exchange.has_first_response();
-            if !has_responded && assignment.is_undelivered().await {
+            if !has_responded && assignment.is_undelivered() {
                 Delivery::Harmless
             } else {
                 Delivery::Possible

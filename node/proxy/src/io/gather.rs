@@ -28,20 +28,13 @@ pub(crate) struct Gather<IO> {
 }
 
 impl<IO: AsyncWrite + Unpin> Gather<IO> {
-    pub(crate) fn new(io: IO) -> Self {
+    /// For a connection on which this side is the server.
+    pub(crate) fn server(io: IO) -> Self {
         Self {
             io,
             kept: BytesMut::new(),
             skips_flush: false,
-            preface_left: 0,
-        }
-    }
-
-    /// For a connection on which this side is the server.
-    pub(crate) fn server(io: IO) -> Self {
-        Self {
             preface_left: PREFACE.len(),
-            ..Self::new(io)
         }
     }
 
@@ -152,6 +145,13 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex, join};
     use tokio_util::io::InspectWriter;
 
+    fn established<IO: AsyncWrite + Unpin>(io: IO) -> Gather<IO> {
+        Gather {
+            preface_left: 0,
+            ..Gather::server(io)
+        }
+    }
+
     #[tokio::test]
     async fn messages_of_one_poll_are_one_write() {
         let (near, _far) = duplex(1 << 20);
@@ -161,7 +161,7 @@ mod tests {
         let write = InspectWriter::new(write, move |slice| {
             seen.fetch_max(slice.len(), Ordering::Relaxed);
         });
-        let io = Gather::new(join(read, write));
+        let io = established(join(read, write));
         let (mut sender, connection) = h2::client::handshake(io).await.unwrap();
         let mut calls = Vec::new();
         for _ in 0..20 {
@@ -241,7 +241,7 @@ mod tests {
         let (near, mut far) = duplex(777);
         let bytes: Vec<u8> = (0..400_000_u32).map(|at| (at % 251) as u8).collect();
         let write = async {
-            let mut gather = Gather::new(near);
+            let mut gather = established(near);
             let mut rest = &bytes[..];
             for (head, payload) in [
                 (9, 300),

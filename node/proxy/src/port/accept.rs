@@ -53,9 +53,6 @@ const LINGER: (Duration, u64) = (Duration::from_secs(1), 64 * 1024);
 /// The interval and timeout of HTTP/2 keepalive pings: a dead connection closes within 15 s, with or without a control stream.
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(5));
 
-/// The `TCP_USER_TIMEOUT` of plain tunnels to HTTP/2 workers. Links have pings instead.
-const USER_TIMEOUT: Duration = Duration::from_secs(8);
-
 /// How long to pause when the machine is out of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -181,7 +178,7 @@ async fn serve_connection(
     let Some(stream) = stream else {
         return Ok(());
     };
-    // An HTTP/1.1 tunnel has no other means to detect a dead path.
+    // Closes a dead connection on which nothing is sent.
     socket::keep_alive(stream.socket())?;
     let (mut stream, mut read, parsed) =
         tokio::time::timeout(HEADERS_TIMEOUT, read_request(stream)).await??;
@@ -214,11 +211,6 @@ async fn serve_connection(
             let server_key = server_key.unwrap_or_default();
             let surplus = read.split_off(length).freeze();
             let protocol = speaks.as_deref().and_then(WorkerProtocol::parse);
-            // A busy worker may ignore HTTP/2 probes, but its kernel acknowledges them. An HTTP/1.1 worker may read nothing for
-            // minutes, which this timeout would mistake for a dead path.
-            if protocol == Some(WorkerProtocol::Http2) && !is_link {
-                socket::detect_dead_peer(stream.socket(), USER_TIMEOUT);
-            }
             let issuer = Ticket::parse(&ticket).map(|ticket| ticket.issuer.node);
             if let Some(entry) = issuer.filter(|issuer| *issuer != port.at().node) {
                 let worker = worker.map(|worker| worker.to_bytes().to_vec());
@@ -248,10 +240,11 @@ async fn serve_connection(
             }
             let stream = Box::new(Prefixed::new(surplus, stream));
             // If the waiter was just cancelled, the sidecar sees its tunnel close.
-            let _or_cancelled = waiter.send(Transport {
-                is_link,
-                ..Transport::new(stream, protocol, Overrides::parse(&host, &server_key))
-            });
+            let _or_cancelled = waiter.send(Transport::new(
+                stream,
+                protocol,
+                Overrides::parse(&host, &server_key),
+            ));
             Ok(())
         }
         Some(Parsed::Refused(refusal)) => {

@@ -148,9 +148,6 @@ impl WorkerPort {
     /// Keeps `minimum` links ready for as long as the worker's sidecar is attached here. A failed dial is retried by the next
     /// call.
     pub(super) fn keep_links(self: &Arc<Self>, to: WorkerRef, minimum: Minimum, slots: u32) {
-        if !self.supports_links() {
-            return;
-        }
         let mut pools = self.links.pools.lock();
         // Half of the limit is left for links between two tunnels.
         let share = (self.links.total_max / 2 / pools.len().max(1)).max(1);

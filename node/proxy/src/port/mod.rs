@@ -39,7 +39,7 @@ pub(crate) use directories::binding;
 pub use directories::{Directories, Grant, KeyRejection, NoResponse};
 pub(crate) use links::WorkerLink;
 pub use models::retire_models;
-pub use nodes::{Nodes, RelayState};
+pub use nodes::Nodes;
 pub(crate) use request::session_order;
 pub(crate) use resumes::{ConnectInfo, Resumable, Secret};
 pub use sidecars::Sidecars;
@@ -162,19 +162,12 @@ impl WorkerPort {
         &self.identity.address
     }
 
-    /// Whether the cluster has format 7. Nodes of 0.2.0 would drop the fields of links from the messages that they forward.
-    pub(crate) fn supports_links(&self) -> bool {
-        self.directories.incarnation().is_some()
-    }
-
-    /// Registers a resumable tunnel, and writes its secret into `order`; `None` if the cluster does not support links.
-    pub(crate) fn resumable(&self, order: &mut OpenTunnel) -> Option<Resumable> {
-        let resumable = self
-            .supports_links()
-            .then(|| self.tickets.resumes.register(self.at()))?;
+    /// Registers a resumable tunnel, and writes its secret into `order`.
+    pub(crate) fn resumable(&self, order: &mut OpenTunnel) -> Resumable {
+        let resumable = self.tickets.resumes.register(self.at());
         order.resume = resumable.secret.ticket.encode();
         order.pipelining = true;
-        Some(resumable)
+        resumable
     }
 
     /// How long a suspended tunnel to this worker is kept.

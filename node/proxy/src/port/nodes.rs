@@ -11,17 +11,6 @@ use pontoon_raft::group::network::Unreachable;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// The state of another node as a relay.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RelayState {
-    /// It can relay new calls.
-    Usable,
-    /// It drains, stops or is slow to respond: its calls finish, and new ones take another route.
-    Avoided,
-    /// It is unresponsive.
-    Dead,
-}
-
 /// Requests to other nodes, and their state.
 pub trait Nodes: Send + Sync + 'static {
     /// Passes a message to a sidecar that is attached to `to`.
@@ -49,13 +38,8 @@ pub trait Nodes: Send + Sync + 'static {
     /// The round trip to a node; `None` while it does not respond.
     fn distance(&self, node: NodeId) -> Option<Duration>;
 
-    /// Whether a node may relay tunnels.
-    fn relay_state(&self, node: NodeId) -> RelayState;
-
-    /// Whether new calls should not pass through a node.
-    fn avoids(&self, node: NodeId) -> bool {
-        self.relay_state(node) != RelayState::Usable
-    }
+    /// Whether new calls should not pass through a node, because it drains, stops or is slow to respond.
+    fn avoids(&self, node: NodeId) -> bool;
 }
 
 impl Nodes for Peers {
@@ -89,15 +73,11 @@ impl Nodes for Peers {
         Peers::distance(self, node)
     }
 
-    fn relay_state(&self, node: NodeId) -> RelayState {
+    fn avoids(&self, node: NodeId) -> bool {
         // A stopping node without a successor doesn't drain, but it still waits for its relays.
         let is_draining = self.state(node).is_some_and(|state| {
             state.stopping || matches!(state.stage(), Stage::Draining | Stage::Drained)
         });
-        match self.silence(node) {
-            silence if silence >= timeouts::RELAY_DEAD => RelayState::Dead,
-            silence if silence >= timeouts::RELAY_AVOIDED || is_draining => RelayState::Avoided,
-            _ => RelayState::Usable,
-        }
+        is_draining || self.silence(node) >= timeouts::RELAY_AVOIDED
     }
 }

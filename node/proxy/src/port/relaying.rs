@@ -236,11 +236,7 @@ impl WorkerPort {
             let overrides = Overrides::parse(&open.host, &open.server_key);
             let transport = Transport::new(Box::new(relayed), speaks, overrides);
             // If the waiter was just cancelled, the sidecar sees its tunnel close.
-            let _or_cancelled = waiter.send(Transport {
-                relay,
-                is_link: open.is_link,
-                ..transport
-            });
+            let _or_cancelled = waiter.send(Transport { relay, ..transport });
         })
     }
 
@@ -303,7 +299,6 @@ impl WorkerPort {
             generation,
             binding,
         };
-        let wants_link = !order.resume.is_empty();
         let order = OpenTunnel {
             attempt: order.attempt,
             grpc: order.grpc,
@@ -325,9 +320,6 @@ impl WorkerPort {
             .await;
         let transport =
             dialed.map_err(|error| (error == TunnelError::NoDial, error.to_string()))?;
-        if transport.is_link != wants_link {
-            return Err(other("the sidecar does not support links"));
-        }
         if transport.overrides.authorization.is_some() {
             return Err(other("the worker needs its server's key"));
         }

@@ -25,8 +25,6 @@ pub(crate) enum CloseReason {
     Broken,
     /// A liveness probe timed out.
     Unresponsive,
-    /// Its relaying node is about to leave. The tunnel accepted no new calls, and closed after its last one.
-    RelayLeaving,
 }
 
 impl CloseReason {
@@ -41,13 +39,12 @@ impl CloseReason {
             CloseReason::Protocol => "protocol",
             CloseReason::Broken => "broken",
             CloseReason::Unresponsive => "silent",
-            CloseReason::RelayLeaving => "relay_leaving",
         }
     }
 }
 
 /// The metric's reason labels: those of the interface that Pontoon replaces, which dashboards use, and one of our own.
-pub(crate) const METRIC_REASONS: [&str; 8] = [
+pub(crate) const METRIC_REASONS: [&str; 7] = [
     "client_closed",
     "worker_closed",
     "shutdown",
@@ -55,7 +52,6 @@ pub(crate) const METRIC_REASONS: [&str; 8] = [
     "capacity_reached",
     "deleted",
     "unknown",
-    "relay_leaving",
 ];
 
 /// The metric's code labels, from the same interface.
@@ -102,7 +98,6 @@ impl Close {
         match self.reason {
             CloseReason::Released => "client_closed",
             CloseReason::NodeStopping => "shutdown",
-            CloseReason::RelayLeaving => "relay_leaving",
             CloseReason::WorkerClosed
             | CloseReason::WorkerGoAway
             | CloseReason::Protocol
@@ -124,10 +119,9 @@ impl Close {
     pub(crate) fn metric_code(&self) -> &'static str {
         use std::io::ErrorKind;
         match self.reason {
-            CloseReason::SessionEnded(_)
-            | CloseReason::Released
-            | CloseReason::NodeStopping
-            | CloseReason::RelayLeaving => "none",
+            CloseReason::SessionEnded(_) | CloseReason::Released | CloseReason::NodeStopping => {
+                "none"
+            }
             CloseReason::WorkerClosed if self.code.is_none() => "eof",
             CloseReason::WorkerClosed | CloseReason::WorkerGoAway => "h2_goaway",
             CloseReason::Protocol if self.code.is_some() => "h2_connection",

@@ -14,8 +14,6 @@ use super::liveness::{Liveness, LivenessAction};
 use super::metered::Metered;
 use super::state::TunnelState;
 use super::transport::Transport;
-use crate::io::gather::Gather;
-use crate::io::prefixed::ByteStream;
 use crate::io::window::Window;
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -27,6 +25,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_net::http2::{CONNECTION_WINDOW, FRAME_MAX, STREAM_WINDOW};
+use pontoon_net::link::Handle;
 use pontoon_net::on_wake::OnWake;
 use pontoon_proto::connect::WorkerProtocol;
 use std::future::poll_fn;
@@ -47,29 +46,24 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The same for an HTTP/2 tunnel without calls.
 const CHECK_INTERVAL_IDLE: Duration = Duration::from_secs(15);
 
-/// Starts HTTP on a transport. Returns the tunnel, and the future that runs it until it has closed; `None` if the transport
+/// Starts HTTP on a transport, whose stream `link` controls. Returns the tunnel, and the future that runs it until it has closed; `None` if the transport
 /// broke immediately. `distance` is the round trip to the relaying node.
 pub(crate) async fn handshake(
     number: u64,
     destination: Destination,
     kind: CallKind,
     mut transport: Transport,
+    link: Handle,
     distance: Option<Duration>,
 ) -> Option<(Tunnel, BoxFuture<'static, Close>)> {
     transport.stream.settle();
-    let state = TunnelState::new(number, destination, &transport);
+    let state = TunnelState::new(number, destination, &transport, link);
     let http2 = match kind {
         CallKind::Grpc => true,
         CallKind::Plain => state.protocol == Some(WorkerProtocol::Http2),
         CallKind::Upgrade => false,
     };
-    // A resumable tunnel gathers its writes anyway.
-    let stream: Box<dyn ByteStream> = if http2 && state.resumable.is_none() {
-        Box::new(Gather::new(transport.stream))
-    } else {
-        Box::new(transport.stream)
-    };
-    let io = Metered::new(stream, Arc::clone(&state.meter));
+    let io = Metered::new(Box::new(transport.stream), Arc::clone(&state.meter));
     let driver = |sender: &Arc<Sender>| Driver {
         state: Arc::clone(&state),
         sender: Arc::downgrade(sender),

@@ -352,6 +352,7 @@ impl Drop for Lease {
 mod tests {
     use super::*;
     use crate::tunnel::{Destination, Transport};
+    use pontoon_net::link;
     use pontoon_proto::id::RequestId;
 
     impl StreamPermit {
@@ -360,7 +361,8 @@ mod tests {
             let transport =
                 Transport::new(Box::new(tokio::io::duplex(1).0), None, Overrides::default());
             let destination = Destination::Opening(RequestId::from_random([0; 16]));
-            let state = TunnelState::new(0, destination, &transport);
+            let (_, driver) = link::tunnel(link::Side::Node);
+            let state = TunnelState::new(0, destination, &transport, driver.handle().clone());
             state.active.store(1, Ordering::Relaxed);
             Self(state)
         }

@@ -11,7 +11,6 @@ use crate::relay::DeliveryState;
 use parking_lot::Mutex;
 use pontoon_net::link::{Backlog, Handle};
 use pontoon_proto::connect::WorkerProtocol;
-use pontoon_proto::id::NodeId;
 use pontoon_proto::trace::Trace;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -36,9 +35,8 @@ pub(crate) struct TunnelState {
     destination: Mutex<Destination>,
     pub(crate) protocol: Option<WorkerProtocol>,
     pub(crate) overrides: Overrides,
-    /// The node that relays a tunnel which is not resumable, and so can't leave it.
-    pub(crate) relay: Option<NodeId>,
-    pub(crate) resumable: Option<Handle>,
+    /// The resumable byte stream that it runs on.
+    pub(crate) link: Handle,
     pub(crate) delivery: Arc<DeliveryState>,
     pub(crate) health: HealthCell,
     /// The thread of the tunnel's task.
@@ -66,14 +64,18 @@ pub(crate) struct TunnelState {
 }
 
 impl TunnelState {
-    pub(super) fn new(number: u64, destination: Destination, transport: &Transport) -> Arc<Self> {
+    pub(super) fn new(
+        number: u64,
+        destination: Destination,
+        transport: &Transport,
+        link: Handle,
+    ) -> Arc<Self> {
         Arc::new(Self {
             number,
             destination: Mutex::new(destination),
             protocol: transport.protocol,
             overrides: transport.overrides.clone(),
-            relay: transport.relay.filter(|_| transport.resumable.is_none()),
-            resumable: transport.resumable.clone(),
+            link,
             delivery: Arc::clone(&transport.delivery),
             health: HealthCell::default(),
             thread: thread::current().id(),
@@ -152,25 +154,21 @@ impl TunnelState {
 
     /// Whether the tunnel waits for a working link.
     pub(crate) fn is_suspended(&self) -> bool {
-        self.resumable.as_ref().is_some_and(Handle::is_suspended)
+        self.link.is_suspended()
     }
 
     /// The evidence that a new call would wait behind the data of others. While the tunnel has calls, a recent backlog counts
     /// as current, because their transfer may be between two frames.
     pub(crate) fn backlog(&self) -> Backlog {
-        match self
-            .resumable
-            .as_ref()
-            .map_or(Backlog::None, Handle::backlog)
-        {
+        match self.link.backlog() {
             Backlog::Recent if self.is_active() => Backlog::Current,
             backlog => backlog,
         }
     }
 
-    /// The number of bytes that the worker had received when it closed a resumable tunnel.
+    /// The number of bytes that the worker had received when it closed the tunnel.
     pub(crate) fn delivered(&self) -> Option<u64> {
-        self.resumable.as_ref()?.delivered()
+        self.link.delivered()
     }
 
     /// Records that the worker has closed the HTTP/1.1 connection.

@@ -1,11 +1,11 @@
 //! `Transport`, the authenticated byte stream to a sidecar on which a tunnel runs, with what is known about it: the worker's
-//! protocol and [`Overrides`], the relay, and whether it is resumable.
+//! protocol and [`Overrides`], and the relay.
 
 use crate::io::prefixed::Prefixed;
 use crate::relay::{DeliveryState, Relayed};
 use http::HeaderValue;
 use http::uri::Authority;
-use pontoon_net::link::{Handle, Io};
+use pontoon_net::link::Io;
 use pontoon_proto::connect::WorkerProtocol;
 use pontoon_proto::id::NodeId;
 use std::sync::Arc;
@@ -51,14 +51,10 @@ pub(crate) struct Transport {
     /// The node that relays the stream.
     pub(crate) relay: Option<NodeId>,
     pub(crate) delivery: Arc<DeliveryState>,
-    /// The stream is a link: it carries frames, not the worker's bytes.
-    pub(crate) is_link: bool,
-    /// Set if the stream is a resumable tunnel over links.
-    pub(crate) resumable: Option<Handle>,
 }
 
 impl Transport {
-    /// A direct stream of raw bytes that is known to reach its worker.
+    /// A direct stream that is known to reach its worker.
     pub(crate) fn new(
         stream: Box<dyn Io>,
         protocol: Option<WorkerProtocol>,
@@ -70,8 +66,6 @@ impl Transport {
             overrides,
             relay: None,
             delivery: Arc::default(),
-            is_link: false,
-            resumable: None,
         }
     }
 }

@@ -23,8 +23,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// A stream to a worker. It has a keeper if it is resumable.
-type Connected = (Transport, Option<Keeper>);
+/// A stream to a worker, with its keeper.
+type Connected = (Transport, Keeper);
 
 impl Upstream {
     /// Starts a tunnel for `order`. `dial` has the sidecar dial for an order, within `timeout`.
@@ -80,7 +80,6 @@ impl Upstream {
                     if reuse == Reuse::Pipelined && !self.port.sidecars.is_late(worker) =>
                 {
                     self.pipeline(idle, instance, order)
-                        .ok_or(TunnelError::NoDial)?
                 }
                 _ => self.race(worker, idle, order, dial).await?,
             },
@@ -89,32 +88,25 @@ impl Upstream {
     }
 
     /// Opens on an idle link without waiting for the response.
-    fn pipeline(
-        &self,
-        idle: WorkerLink,
-        instance: u64,
-        mut order: OpenTunnel,
-    ) -> Option<Connected> {
-        let resumable = self.for_idle_link(&mut order)?;
+    fn pipeline(&self, idle: WorkerLink, instance: u64, mut order: OpenTunnel) -> Connected {
+        let resumable = self.for_idle_link(&mut order);
         let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
         order.pipelined = Some(PipelinedOpen { instance, number });
         let (transport, keeper) = Keeper::pipelined(resumable, idle, &order);
         let delivery = DeliveryState::pending(None);
-        Some((
-            Transport {
-                delivery,
-                ..transport
-            },
-            keeper,
-        ))
+        let transport = Transport {
+            delivery,
+            ..transport
+        };
+        (transport, keeper)
     }
 
     /// Registers a tunnel whose order needs no ticket.
-    fn for_idle_link(&self, order: &mut OpenTunnel) -> Option<Resumable> {
-        let resumable = self.port.resumable(order)?;
+    fn for_idle_link(&self, order: &mut OpenTunnel) -> Resumable {
+        let resumable = self.port.resumable(order);
         order.ticket.clone_from(&order.resume);
         order.urls = vec![self.port.address().to_owned()];
-        Some(resumable)
+        resumable
     }
 
     /// Opens on an idle link, and waits for the response. If that fails or takes long, dials as well; the first tunnel wins.
@@ -158,7 +150,7 @@ impl Upstream {
         mut idle: WorkerLink,
         mut order: OpenTunnel,
     ) -> Option<Connected> {
-        let resumable = self.for_idle_link(&mut order)?;
+        let resumable = self.for_idle_link(&mut order);
         idle.link.settle();
         idle.link.send(&Frame::Open(order.encode_to_vec().into()));
         let response = idle.link.next().await;
@@ -185,18 +177,12 @@ impl Upstream {
     {
         let resumable = self.port.resumable(&mut order);
         let dialed = pin!(dial(order));
-        let Some(resumable) = resumable else {
-            return Ok((dialed.await?, None));
-        };
         let transport = tokio::select! {
             biased;
             Ok(info) = resumable.secret.early_resume() => return Ok(Keeper::with_link(resumable, info)),
             transport = dialed => transport?,
         };
-        Ok(if transport.is_link {
-            Keeper::start(resumable, WorkerLink::new(transport, Duration::ZERO))
-        } else {
-            (transport, None)
-        })
+        let link = WorkerLink::new(transport, Duration::ZERO);
+        Ok(Keeper::start(resumable, link))
     }
 }

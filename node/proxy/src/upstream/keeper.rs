@@ -34,7 +34,7 @@ pub(super) struct Keeper {
 
 impl Keeper {
     /// Gives a tunnel its first link.
-    pub(super) fn start(tunnel: Resumable, link: WorkerLink) -> (Transport, Option<Self>) {
+    pub(super) fn start(tunnel: Resumable, link: WorkerLink) -> (Transport, Self) {
         Self::start_with(tunnel, link, Driver::attach)
     }
 
@@ -43,16 +43,16 @@ impl Keeper {
         tunnel: Resumable,
         link: WorkerLink,
         order: &OpenTunnel,
-    ) -> (Transport, Option<Self>) {
+    ) -> (Transport, Self) {
         let open = |driver: &Driver, link| driver.open_on(link, order.encode_to_vec().into());
         let (transport, keeper) = Self::start_with(tunnel, link, open);
         let pipelined = order.pipelined;
         (
             transport,
-            keeper.map(|keeper| Self {
+            Self {
                 pipelined,
                 ..keeper
-            }),
+            },
         )
     }
 
@@ -60,7 +60,7 @@ impl Keeper {
         tunnel: Resumable,
         link: WorkerLink,
         attach: impl FnOnce(&Driver, Link),
-    ) -> (Transport, Option<Self>) {
+    ) -> (Transport, Self) {
         let WorkerLink {
             link,
             protocol,
@@ -80,7 +80,7 @@ impl Keeper {
     }
 
     /// Starts a tunnel that has its link.
-    pub(super) fn with_link(tunnel: Resumable, info: ConnectInfo) -> (Transport, Option<Self>) {
+    pub(super) fn with_link(tunnel: Resumable, info: ConnectInfo) -> (Transport, Self) {
         let Resumable {
             stream,
             driver,
@@ -93,19 +93,16 @@ impl Keeper {
         } = info;
         let transport = Transport {
             relay,
-            resumable: Some(driver.handle().clone()),
             ..Transport::new(Box::new(stream), protocol, overrides.clone())
         };
-        (
-            transport,
-            Some(Self {
-                driver,
-                secret,
-                protocol,
-                overrides,
-                pipelined: None,
-            }),
-        )
+        let keeper = Self {
+            driver,
+            secret,
+            protocol,
+            overrides,
+            pipelined: None,
+        };
+        (transport, keeper)
     }
 
     pub(super) fn handle(&self) -> Handle {

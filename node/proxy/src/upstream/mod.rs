@@ -168,7 +168,6 @@ impl Upstream {
         {
             order.unless = attempt.get();
         }
-        // A message of its own, which older sidecars drop instead of mistaking it for the usual one.
         let message = match request.purpose {
             Purpose::NoQuorum => Message::OpenWithoutQuorum,
             _ => Message::OpenTunnel,
@@ -207,7 +206,7 @@ impl Upstream {
         dialing: Dialing<'_>,
         kind: CallKind,
         transport: Transport,
-        keeper: Option<Keeper>,
+        keeper: Keeper,
     ) -> Result<Tunnel, TunnelError> {
         if kind == CallKind::Grpc && transport.protocol == Some(WorkerProtocol::Http1) {
             return Err(TunnelError::Http1Only);
@@ -216,7 +215,14 @@ impl Upstream {
         let distance = transport
             .relay
             .and_then(|node| self.port.nodes.distance(node));
-        let handshake = driver::handshake(number, dialing.destination, kind, transport, distance);
+        let handshake = driver::handshake(
+            number,
+            dialing.destination,
+            kind,
+            transport,
+            keeper.handle(),
+            distance,
+        );
         let (tunnel, running) = handshake.await.ok_or(TunnelError::NoDial)?;
         let worker = dialing.destination.worker_ref();
         tunnel
@@ -237,12 +243,8 @@ impl Upstream {
                 drop(active);
                 upstream.closed(&state, &close, started.elapsed());
             });
-            let mut whole = match keeper {
-                Some(keeper) => {
-                    link::drive(keeper.handle(), http, keeper.run(&upstream.port, &state)).boxed()
-                }
-                None => http.boxed(),
-            };
+            let mut whole =
+                link::drive(keeper.handle(), http, keeper.run(&upstream.port, &state)).boxed();
             let mut coalescer = Coalescer::default();
             poll_fn(|cx| {
                 if is_http2 {

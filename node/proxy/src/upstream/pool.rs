@@ -1,12 +1,10 @@
 //! A registry of this node's tunnels by session: in use, being dialed, or *parked* (kept idle for a client that may reconnect).
 //! Closes them when their session ends. A stateless tunnel is listed under its own id.
 
-use crate::port::Nodes;
 use crate::tunnel::close::CloseReason;
 use crate::tunnel::{CallKind, Destination, Target, Tunnel, TunnelState};
 use parking_lot::Mutex;
 use pontoon_net::clock;
-use pontoon_net::link::Handle;
 use pontoon_proto::id::{RequestId, WorkerId};
 use pontoon_raft::directory::command::EndReason;
 use std::collections::{BTreeMap, VecDeque};
@@ -122,7 +120,7 @@ impl Pool {
     /// Keeps a tunnel for its session, or drops it at a limit. An HTTP/1.1 tunnel is always dropped: its worker may serve one
     /// connection at a time.
     pub(super) fn park(&self, tunnel: Tunnel, chance: ResumeChance) {
-        let round_trip = tunnel.state.resumable.as_ref().and_then(Handle::round_trip);
+        let round_trip = tunnel.state.link.round_trip();
         let is_near = round_trip.is_some_and(|round_trip| round_trip.min <= EXPENDABLE_ROUND_TRIP);
         let is_expendable = is_near && chance == ResumeChance::Unlikely;
         let destination = tunnel.state.destination();
@@ -174,9 +172,7 @@ impl Pool {
             // A client that resumed while its slot was reassigned finishes its calls (H-36).
             CloseReason::SessionEnded(Some(EndReason::Preempted)) => tunnel.is_active(),
             // A worker may close its port, and then finish its calls. A link detects a dead sidecar by itself.
-            CloseReason::SessionEnded(Some(EndReason::WorkerLost)) => {
-                tunnel.resumable.is_some() && !tunnel.is_suspended()
-            }
+            CloseReason::SessionEnded(Some(EndReason::WorkerLost)) => !tunnel.is_suspended(),
             _ => false,
         };
         self.update(id, |entry| {
@@ -209,20 +205,8 @@ impl Pool {
         }
     }
 
-    /// Closes those tunnels to a lost worker that have no link, and so would not detect a dead sidecar.
-    pub(super) fn close_without_links(&self, worker: WorkerId) {
-        let state = self.0.lock();
-        let open = state.entries.values().flat_map(|entry| &entry.open);
-        let is_affected = |tunnel: &&Arc<TunnelState>| {
-            tunnel.resumable.is_none() && tunnel.destination().worker() == worker
-        };
-        for tunnel in open.filter(is_affected) {
-            tunnel.close(CloseReason::SessionEnded(Some(EndReason::WorkerLost)));
-        }
-    }
-
-    /// Drops tunnels that have been parked for too long, and retires those whose relay is avoided.
-    pub(super) fn sweep(&self, nodes: &dyn Nodes) {
+    /// Drops tunnels that have been parked for too long.
+    pub(super) fn sweep(&self) {
         let State {
             entries,
             parked,
@@ -230,11 +214,6 @@ impl Pool {
         } = &mut *self.0.lock();
         *parked = 0;
         for entry in entries.values_mut() {
-            for tunnel in entry.open.iter().filter(|tunnel| !tunnel.is_retired()) {
-                if tunnel.relay.is_some_and(|relay| nodes.avoids(relay)) {
-                    tunnel.retire(CloseReason::RelayLeaving);
-                }
-            }
             entry
                 .parked
                 .retain(|parked| parked.since.elapsed() < PARKED_FOR);

@@ -48,7 +48,7 @@ pub(super) struct ProtocolCache(Mutex<BTreeMap<VersionId, Protocol>>);
 struct Protocol {
     protocol: WorkerProtocol,
     host: Option<Authority>,
-    /// Speculative tunnels need links, which sidecars of 0.2.0 lack. A server's key belongs to one worker, so it can't be assumed.
+    /// A server's key belongs to one worker, so it can't be assumed.
     can_speculate: bool,
 }
 
@@ -62,7 +62,7 @@ impl ProtocolCache {
             versions.clear();
         }
         let host = tunnel.overrides.host.clone();
-        let can_speculate = tunnel.resumable.is_some() && tunnel.overrides.authorization.is_none();
+        let can_speculate = tunnel.overrides.authorization.is_none();
         versions.insert(
             version,
             Protocol {
@@ -197,8 +197,8 @@ impl Upstream {
         tasks::spawn(tasks::Kind::Worker, "direct link", async move {
             sleep(DIRECT_AFTER).await;
             let is_in_use = !state.is_closed() && !upstream.pool.is_parked(&state);
-            if let Some(tunnel) = state.resumable.as_ref().filter(|_| is_in_use) {
-                tunnel.request_move();
+            if is_in_use {
+                state.link.request_move();
             }
         });
     }
@@ -228,7 +228,7 @@ impl Upstream {
             directories, nodes, ..
         } = &*self.port;
         let is_there = |node: &NodeId| directories.home(*node) == Some(region);
-        if is_there(&self.port.at().node) || !self.port.supports_links() {
+        if is_there(&self.port.at().node) {
             return None;
         }
         let usable = candidates()?
@@ -248,7 +248,7 @@ impl Upstream {
         kind: CallKind,
     ) -> Option<Tunnel> {
         let Protocol { protocol, host, .. } = self.protocols.assume(version, kind)?;
-        let resumable = self.port.resumable(&mut order)?;
+        let resumable = self.port.resumable(&mut order);
         order.attempt = u64::from_le_bytes(random::bytes()).max(1);
         order.grpc = kind == CallKind::Grpc;
         let dialing = self.pool.dialing(destination);

@@ -4,34 +4,25 @@
 use super::Upstream;
 use super::route::Reuse;
 use super::set::{Scope, TunnelSet};
-use crate::port::{DialFor, RelayState};
+use crate::port::DialFor;
 use crate::timeouts;
 use crate::tunnel::close::CloseReason;
 use crate::tunnel::{
-    CallKind, Destination, Transport, Tunnel, TunnelError, TunnelState, WorkerRef, WorkerStream,
+    CallKind, Destination, Transport, Tunnel, TunnelError, WorkerRef, WorkerStream,
 };
-use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_net::{random, tasks};
 use pontoon_proto::id::RequestId;
 use pontoon_proto::ticket::Ticket;
 use pontoon_proto::worker::{Grant, LeaseRequest, OpenTunnel, node_message};
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
 
 /// After this many calls over the tunnels of other cores, a core gets its own: waking a task there costs as much as a small call.
 const LOCAL_AFTER: usize = 64;
-
-/// The number of closed tunnels whose delivered bytes are remembered.
-const ENDED_MAX: usize = 1024;
-
-/// How long a sidecar may take to report a closed tunnel. Both ends notice the worker's close at about the same time.
-const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The tunnels to one stateless worker.
 pub(crate) struct StatelessWorker {
@@ -41,18 +32,13 @@ pub(crate) struct StatelessWorker {
     state: Mutex<State>,
     /// The number of the open credit stream; 0 if there is none.
     credit_stream: AtomicU64,
-    /// The tunnels that other nodes relay and that are not resumable, including those of earlier credit streams. The flag is set
-    /// if the tunnel was already closed at the last check.
-    relayed: Mutex<Vec<(Arc<TunnelState>, bool)>>,
     /// Set from a change until the credit stream builds its next message.
     is_changed: AtomicBool,
     /// Wakes the credit stream.
     pub(crate) changed: Notify,
-    /// The sidecar has reported closed tunnels.
-    reported: Notify,
     /// The number of calls whose tunnel was on another core.
     cross_core_calls: AtomicUsize,
-    /// Limits the calls without a slot. Sidecars up to 0.2.0 don't.
+    /// Makes further calls without a slot wait here. At the sidecar, their dials would time out.
     unslotted: Arc<Semaphore>,
 }
 
@@ -60,12 +46,10 @@ pub(crate) struct StatelessWorker {
 struct State {
     /// Exists while a credit stream is open. Dropping it fails the dials in flight.
     open: Option<watch::Sender<()>>,
-    /// The lease of that stream, if it has one.
+    /// The lease of that stream.
     lease: Option<LeaseRequest>,
     /// Orders that the credit stream has not sent yet.
     orders: Vec<OpenTunnel>,
-    /// The last closed tunnels, each with the number of bytes delivered to the worker.
-    ended: VecDeque<(RequestId, u64)>,
 }
 
 impl StatelessWorker {
@@ -76,10 +60,8 @@ impl StatelessWorker {
             tunnels: TunnelSet::new(Scope::Node),
             state: Mutex::default(),
             credit_stream: AtomicU64::new(0),
-            relayed: Mutex::default(),
             is_changed: AtomicBool::new(false),
             changed: Notify::new(),
-            reported: Notify::new(),
             cross_core_calls: AtomicUsize::new(0),
             unslotted: Arc::new(Semaphore::new(pontoon_proto::UNSLOTTED_MAX)),
         }
@@ -162,14 +144,9 @@ impl StatelessWorker {
             .port
             .dial_timeout(self.to, timeouts::FIRST_TUNNEL);
         let dial = |order| self.request_dial(id, order, within);
-        let tunnel = self
-            .upstream
+        self.upstream
             .connect(to, order, (reuse, DialFor::Call, within), dial)
-            .await?;
-        if tunnel.state.relay.is_some() {
-            self.relayed.lock().push((Arc::clone(&tunnel.state), false));
-        }
-        Ok(tunnel)
+            .await
     }
 
     async fn request_dial(
@@ -199,12 +176,12 @@ impl StatelessWorker {
     pub(crate) async fn dial_credit_stream(
         &self,
         slots: u32,
-        lease: Option<LeaseRequest>,
+        lease: LeaseRequest,
     ) -> Result<Transport, TunnelError> {
         let order = OpenTunnel {
             worker_id: self.to.worker.to_bytes().to_vec().into(),
             credits: slots,
-            lease,
+            lease: Some(lease),
             ..OpenTunnel::default()
         };
         let id = RequestId::from_random(random::bytes());
@@ -216,10 +193,10 @@ impl StatelessWorker {
     }
 
     /// The credit stream with this number is open, so tunnels can be requested.
-    pub(crate) fn open(&self, number: u64, lease: Option<LeaseRequest>) {
+    pub(crate) fn open(&self, number: u64, lease: LeaseRequest) {
         let mut state = self.state.lock();
         state.open = Some(watch::Sender::new(()));
-        state.lease = lease;
+        state.lease = Some(lease);
         self.credit_stream.store(number, Ordering::Release);
     }
 
@@ -259,57 +236,10 @@ impl StatelessWorker {
         std::mem::take(&mut self.state.lock().orders)
     }
 
-    /// Applies the reports about tunnels in a grant.
+    /// Fails the dials that a grant reports as failed.
     pub(crate) fn apply(&self, grant: &Grant) {
         for ticket in grant.failed.iter().filter_map(|text| Ticket::parse(text)) {
             self.upstream.port.tickets.revoke(&ticket);
         }
-        if grant.ended.is_empty() {
-            return;
-        }
-        let reports = grant.ended.iter();
-        let reports = reports
-            .filter_map(|one| Some((RequestId::from_slice(&one.request_id)?, one.delivered)));
-        let ended = &mut self.state.lock().ended;
-        ended.extend(reports);
-        ended.drain(..ended.len().saturating_sub(ENDED_MAX));
-        self.reported.notify_waiters();
-    }
-
-    /// Returns the ids of relayed tunnels that the sidecar must reset, because their relay may not forward the close. With
-    /// `aborts`, that includes the tunnels of unresponsive relays, whose calls it aborts. Call it once a second.
-    pub(crate) fn abandoned(&self, aborts: bool) -> Vec<Bytes> {
-        let is_dead = |relay| self.upstream.port.nodes.relay_state(relay) == RelayState::Dead;
-        let mut relayed = self.relayed.lock();
-        let ended = relayed.extract_if(.., |(tunnel, was_closed)| {
-            if aborts && tunnel.relay.is_some_and(is_dead) {
-                tunnel.close(CloseReason::Unresponsive);
-                return true;
-            }
-            // A working relay has forwarded a close by the next check.
-            std::mem::replace(was_closed, tunnel.is_closed())
-        });
-        let ids = ended.map(|(tunnel, _)| tunnel.destination().id());
-        ids.map(|id| id.to_bytes().to_vec().into()).collect()
-    }
-
-    /// The number of bytes that a closed tunnel delivered to the worker; `None` if the sidecar does not report it in time.
-    pub(crate) async fn delivered(&self, tunnel: &Tunnel) -> Option<u64> {
-        if tunnel.state.resumable.is_some() {
-            return tunnel.state.delivered();
-        }
-        let id = tunnel.state.destination().id();
-        let report = async {
-            loop {
-                let reported = self.reported.notified();
-                if let Some((_, delivered)) =
-                    self.state.lock().ended.iter().find(|(of, _)| *of == id)
-                {
-                    return *delivered;
-                }
-                reported.await;
-            }
-        };
-        timeout(REPORT_TIMEOUT, report).await.ok()
     }
 }

@@ -40,7 +40,7 @@ pub(super) async fn run(upstream: Arc<Upstream>) {
             () = port.stop.cancelled() => break,
             _ = sweep.tick() => {}
         }
-        pool.sweep(&*port.nodes);
+        pool.sweep();
         upstream.dials.sweep();
         port.dial_queue.sweep();
         // Its reads and writes would use up the cooperative budget of this task, and the last links would starve.
@@ -98,9 +98,6 @@ fn apply(upstream: &Upstream, region: RegionId, effect: Effect) {
     let port = &upstream.port;
     match effect {
         Effect::BootOver { .. } => port.check_deserted(region),
-        Effect::WorkerLost { worker } if !port.sidecars.is_attached(worker) => {
-            upstream.pool.close_without_links(worker)
-        }
         // A control stream that stays open ends at its next check.
         Effect::WorkerEvicted { worker } => {
             let reason = CloseReason::SessionEnded(Some(EndReason::Operator));

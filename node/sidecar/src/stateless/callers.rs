@@ -3,7 +3,6 @@
 
 use super::credits::Credits;
 use parking_lot::{Mutex, MutexGuard};
-use pontoon_proto::id::RequestId;
 use pontoon_proto::worker::{Grant, OpenTunnel};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,8 +38,6 @@ pub(crate) struct State {
     outboxes: BTreeMap<u64, Outbox>,
     /// The leases, by id.
     pub(crate) leases: BTreeMap<u64, Lease>,
-    /// Each open tunnel that is not resumable, with the token that resets it.
-    pub(crate) resets: BTreeMap<RequestId, CancellationToken>,
     /// The last number that was assigned to a node.
     last: u64,
 }

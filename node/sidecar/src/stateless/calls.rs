@@ -12,8 +12,6 @@
 //! * it has neither a stream nor a tunnel, so that it can't begin a call;
 //! * it has neither renewed the lease nor responded on a tunnel for [`timeouts::RECLAIM_AFTER`]: its tunnels are reset first.
 //!   While no other node is reachable either, none could use the credits, and the lease lasts for the grace period.
-//!
-//! Nodes of 0.2.0 ask for no lease. Their credits don't expire, and those without a call return when the stream ends.
 
 use super::callers::{Lease, State};
 use crate::timeouts;
@@ -28,7 +26,7 @@ use crate::tunnel::dial::{self, Dialed, NodeConnection, TunnelRequest};
 use pontoon_net::{clock, messages, tasks};
 use pontoon_proto::connect::printable;
 use pontoon_proto::id::RequestId;
-use pontoon_proto::worker::{Demand, EndedTunnel, OpenTunnel};
+use pontoon_proto::worker::{Demand, OpenTunnel};
 use std::io;
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -48,11 +46,14 @@ const RENEWAL_LATE: Duration = Duration::from_millis(2_500);
 /// How often the state of links is checked while a lease waits for it.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Handles a node's request for a credit stream.
-pub(crate) fn handle_credit_request(incarnation: &Arc<WorkerIncarnation>, request: OpenTunnel) {
+/// Handles a node's request for a credit stream under the lease `id`.
+pub(crate) fn handle_credit_request(
+    incarnation: &Arc<WorkerIncarnation>,
+    id: u64,
+    request: OpenTunnel,
+) {
     let mut state = incarnation.callers.lock();
-    let id = request.lease.map(|lease| lease.id);
-    if let Some(known) = id.and_then(|id| state.leases.get(&id)) {
+    if let Some(known) = state.leases.get(&id) {
         // Requests that pass through other nodes may be duplicated and reordered.
         let sent = |request: &OpenTunnel| request.lease.map(|lease| lease.sent_ms);
         if sent(&request) > sent(&known.request.borrow()) {
@@ -75,7 +76,7 @@ pub(crate) fn handle_credit_request(incarnation: &Arc<WorkerIncarnation>, reques
         tunnels: node.tunnels.clone(),
         reset: node.reset.clone(),
     };
-    state.leases.extend(id.map(|id| (id, lease)));
+    state.leases.insert(id, lease);
     tasks::spawn(tasks::Kind::Worker, "sidecar-credits", node.run(requests));
 }
 
@@ -107,8 +108,7 @@ impl CallTunnel {
         }
     }
 
-    /// Opens the tunnel, and forwards bytes until it closes or is reset. Returns the number of bytes that the worker
-    /// has received, or `None` after a reset.
+    /// Opens the tunnel, and forwards bytes until it closes or is reset.
     ///
     /// # Errors
     ///
@@ -117,7 +117,7 @@ impl CallTunnel {
         self,
         order: &TunnelRequest,
         up: BoxFuture<'_, Result<Dialed<'_>, String>>,
-    ) -> Result<Option<u64>, String> {
+    ) -> Result<(), String> {
         let Self {
             incarnation,
             reset,
@@ -133,16 +133,12 @@ impl CallTunnel {
             up.await
         };
         let Some(up) = reset.run_until_cancelled(up).await.transpose()? else {
-            return Ok(None);
+            return Ok(());
         };
-        let mut delivered = None;
-        let closed = |count| {
-            delivered = count;
-            drop((tokens, permit));
-        };
+        let closed = || drop((tokens, permit));
         up.forward(&incarnation, order, (None, &reset), closed)
             .await;
-        Ok(delivered)
+        Ok(())
     }
 }
 
@@ -151,7 +147,7 @@ struct Caller {
     incarnation: Arc<WorkerIncarnation>,
     number: u64,
     /// The id of its lease.
-    lease: Option<u64>,
+    lease: u64,
     tunnels: TaskTracker,
     /// Resets its tunnels.
     reset: CancellationToken,
@@ -177,7 +173,7 @@ impl Caller {
             }
         }
         self.update(|state| {
-            state.leases.retain(|id, _| Some(*id) != self.lease);
+            state.leases.remove(&self.lease);
             state.disconnect(self.number);
             state.credits.suspend(self.number);
         });
@@ -195,11 +191,8 @@ impl Caller {
         result
     }
 
-    /// Returns when the node has not renewed the lease in time, and its tunnels are unresponsive too; never without a lease.
+    /// Returns when the node has not renewed the lease in time, and its tunnels are unresponsive too.
     async fn expired(&self, request: &OpenTunnel) {
-        if self.lease.is_none() {
-            return std::future::pending().await;
-        }
         let node = Ticket::parse(&request.ticket).map(|ticket| ticket.issuer);
         let mut since = clock::now();
         let mut wait = RENEWAL_LATE;
@@ -252,10 +245,7 @@ impl Caller {
         }
         self.update(|state| {
             state.disconnect(self.number);
-            match self.lease {
-                Some(_) => state.credits.suspend(self.number),
-                None => state.credits.lose(self.number),
-            }
+            state.credits.suspend(self.number);
         });
         self.tunnels.close();
         self.tunnels.wait().await;
@@ -312,19 +302,10 @@ impl Caller {
     fn on_demand(&self, demand: Demand, confirmed_ms: &mut u64) {
         self.incarnation.record_contact();
         self.update(|state| {
-            let abandoned = demand
-                .abandoned
-                .iter()
-                .filter_map(|id| RequestId::from_slice(id));
-            abandoned
-                .filter_map(|id| state.resets.get(&id))
-                .for_each(CancellationToken::cancel);
             state
                 .credits
                 .apply_demand(self.number, &demand, self.incarnation.age());
-            if self.lease.is_some()
-                && demand.sent_ms.saturating_sub(*confirmed_ms) >= CONFIRM_EVERY_MS
-            {
+            if demand.sent_ms.saturating_sub(*confirmed_ms) >= CONFIRM_EVERY_MS {
                 *confirmed_ms = demand.sent_ms;
                 self.renewed.notify_one();
                 state.tell(self.number, |grant| {
@@ -353,36 +334,13 @@ impl Caller {
         let incarnation = Arc::clone(&self.incarnation);
         let number = self.number;
         let tunnel = CallTunnel::new(&incarnation, &self.tunnels, &self.reset);
-        // A link carries resets and the number of delivered bytes itself.
-        if !order.is_link {
-            incarnation
-                .callers
-                .lock()
-                .resets
-                .insert(order.id, tunnel.reset.clone());
-        }
         tasks::spawn(tasks::Kind::Worker, "sidecar-call-tunnel", async move {
-            let carried = tunnel
-                .run_tunnel(&order, Box::pin(dial::dial(&incarnation, &order)))
-                .await;
-            let mut state = incarnation.callers.lock();
-            state.resets.remove(&order.id);
-            match carried {
-                Ok(Some(delivered)) if !order.is_link => {
-                    let request_id = order.id.to_bytes().to_vec().into();
-                    state.tell(number, |told| {
-                        told.ended.push(EndedTunnel {
-                            request_id,
-                            delivered,
-                        })
-                    });
-                }
-                Ok(_) => {}
-                Err(cause) => {
-                    incarnation.counters.dials_failed.add();
-                    tracing::warn!(cause, "cannot open a tunnel for calls");
-                    state.tell(number, |told| told.failed.push(order.ticket));
-                }
+            let up = Box::pin(dial::dial(&incarnation, &order));
+            if let Err(cause) = tunnel.run_tunnel(&order, up).await {
+                incarnation.counters.dials_failed.add();
+                tracing::warn!(cause, "cannot open a tunnel for calls");
+                let mut state = incarnation.callers.lock();
+                state.tell(number, |told| told.failed.push(order.ticket));
             }
         });
     }

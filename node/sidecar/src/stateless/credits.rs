@@ -66,16 +66,7 @@ impl Credits {
         }
     }
 
-    /// Records the end of a node's stream, and frees its idle credits.
-    pub(crate) fn lose(&mut self, node: u64) {
-        if let Some(node) = self.nodes.get_mut(&node) {
-            node.granted = node.active;
-            node.waiting = 0;
-            node.is_closed = true;
-        }
-    }
-
-    /// The stream of a node with a lease has ended. It keeps all its credits: it may have used more than it has reported.
+    /// A node's stream has ended. It keeps all its credits: it may have used more than it has reported.
     pub(crate) fn suspend(&mut self, node: u64) {
         if let Some(node) = self.nodes.get_mut(&node) {
             node.waiting = 0;
@@ -361,7 +352,7 @@ mod tests {
         all.apply_demand(1, &says(0, 2, 0), MS);
         assert_eq!(credits(&all.settle(MS), 1), 2);
         all.apply_demand(1, &says(1, 0, 0), MS);
-        all.lose(1);
+        all.carry_over(1, 1);
         all.join(2, 2);
         all.apply_demand(2, &says(0, 2, 0), MS);
         assert_eq!(credits(&all.settle(MS), 2), 1);
@@ -476,16 +467,15 @@ mod tests {
         #[test]
         fn credits_never_exceed_slots(
             slots in 1u32..9,
-            steps in proptest::collection::vec((0u64..4, 0u32..9, 0u32..9, 0u32..4, 0u8..11), 1..80),
+            steps in proptest::collection::vec((0u64..4, 0u32..9, 0u32..9, 0u32..4, 0u8..10), 1..80),
         ) {
             let mut all = Credits::default();
             for (at, (node, active, waiting, returned, what)) in steps.into_iter().enumerate() {
                 let now = MS * at as u32;
                 match what {
-                    0 => all.lose(node),
-                    1 => all.leave(node),
-                    2 => all.suspend(node),
-                    3 => all.carry_over(node, active),
+                    0 => all.leave(node),
+                    1 => all.suspend(node),
+                    2 => all.carry_over(node, active),
                     _ if !all.nodes.contains_key(&node) => all.join(node, slots),
                     _ => {
                         let demand = Demand { returned, ..says(active, waiting, 3) };

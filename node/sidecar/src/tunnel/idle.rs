@@ -2,7 +2,7 @@
 //! tunnel on it, which is validated like a request on a control stream. Only then does the sidecar connect to the worker. Data
 //! that follows the request waits in the socket.
 
-use super::dial::{self, Dialed, FirstLink, NodeSide, TunnelRequest};
+use super::dial::{self, Dialed, FirstLink, TunnelRequest};
 use super::links::NodeLink;
 use crate::incarnation::WorkerIncarnation;
 use crate::stateless::calls;
@@ -67,10 +67,11 @@ async fn serve(incarnation: Arc<WorkerIncarnation>, mut idle: NodeLink) {
     };
     let carried = match open.lease {
         Some(lease) => match calls::admit(&incarnation, lease.id) {
-            Some(admitted) => admitted
-                .run_tunnel(&order, join(&incarnation, &order, idle).boxed())
-                .await
-                .map(drop),
+            Some(admitted) => {
+                admitted
+                    .run_tunnel(&order, join(&incarnation, &order, idle).boxed())
+                    .await
+            }
             None => return reject(idle, "the lease has expired").await,
         },
         None => match incarnation.admit(order.id, &open) {
@@ -106,7 +107,7 @@ async fn join<'a>(
     mut idle: NodeLink,
 ) -> Result<Dialed<'a>, String> {
     let prepare = async {
-        let secret = order.secret.ok_or("the tunnel request has no secret")?;
+        let secret = order.secret.ok_or(dial::NO_SECRET)?;
         let registration = incarnation.links.register(secret, &order.urls)?;
         Ok::<_, String>((registration, dial::dial_worker(incarnation, order).await?))
     };
@@ -140,8 +141,12 @@ async fn join<'a>(
     }
     idle.link.send(&Frame::RoundTrip(idle.link.round_trip()));
     idle.link.send(&Frame::Opened);
-    let node = NodeSide::Link(registration, FirstLink::Confirmed(Box::new(idle)));
-    Ok(Dialed { node, worker })
+    let link = FirstLink::Confirmed(Box::new(idle));
+    Ok(Dialed {
+        registration,
+        link,
+        worker,
+    })
 }
 
 async fn reject(mut idle: NodeLink, cause: &str) {

@@ -29,7 +29,8 @@ impl WorkerIncarnation {
             return Ok(());
         }
         if open.credits > 0 {
-            calls::handle_credit_request(self, open.clone());
+            let lease = open.lease.ok_or("the request for credits has no lease")?;
+            calls::handle_credit_request(self, lease.id, open.clone());
             return Ok(());
         }
         let Some(admitted) = self.admit(id, open)? else {
@@ -133,7 +134,7 @@ impl WorkerIncarnation {
             handover,
             attempt,
         } = admitted;
-        let closed = |_| {
+        let closed = || {
             self.lock().tickets.remove(&ticket);
             drop(token);
         };
@@ -150,7 +151,7 @@ impl WorkerIncarnation {
                     .await
             }
             Err(cause) => {
-                closed(None);
+                closed();
                 return Err(cause);
             }
         }

@@ -51,10 +51,10 @@ impl Fixture {
 
     async fn tunnel(&mut self, number: u8, backlog: Backlog) -> Tunnel {
         let (node, worker) = duplex(1_000);
-        let mut transport = Transport::new(Box::new(node), None, Overrides::default());
-        transport.resumable = Some(self.link(backlog).await);
+        let transport = Transport::new(Box::new(node), None, Overrides::default());
+        let link = self.link(backlog).await;
         let destination = Destination::Opening(id(number));
-        let started = handshake(0, destination, CallKind::Grpc, transport, None);
+        let started = handshake(0, destination, CallKind::Grpc, transport, link, None);
         let (tunnel, running) = started.await.unwrap();
         self.0.push(Box::new((running, worker)));
         tunnel

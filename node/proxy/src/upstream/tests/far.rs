@@ -2,14 +2,16 @@
 
 use super::sidecar::{WITHIN, Worker, attached_at, call, settings, start};
 use super::{Group, Node, until};
-use crate::port::session_order;
+use crate::port::{WorkerLink, session_order};
 use crate::relay::AttemptId;
 use crate::tunnel::Destination;
 use crate::tunnel::{CallKind, Tunnel, TunnelError};
+use crate::upstream::keeper::Keeper;
 use crate::upstream::{Purpose, TunnelRequest};
 use bytes::Bytes;
 use pontoon_proto::worker::{OpenTunnel, node_message::Message};
 use pontoon_raft::directory::command::{Command, EndReason};
+use std::time::Duration;
 
 #[tokio::test]
 async fn remote_worker_is_reached_through_a_nearby_node_then_directly() {
@@ -173,10 +175,11 @@ async fn h_37_speculative_call_is_retried_only_if_undelivered() {
     let wanted = TunnelRequest::new(CallKind::Grpc, WITHIN);
     // A node near the worker orders the tunnel with the number of the speculative attempt.
     let attempt = async |attempt| {
-        let order = OpenTunnel {
+        let mut order = OpenTunnel {
             attempt,
             ..session_order(&target, false)
         };
+        let resumable = node.port.resumable(&mut order);
         let dial = node.port.request_dial(
             target.id,
             target.worker(),
@@ -184,10 +187,11 @@ async fn h_37_speculative_call_is_retried_only_if_undelivered() {
             Message::OpenTunnel,
             WITHIN,
         );
-        let transport = dial.await.unwrap();
+        let link = WorkerLink::new(dial.await.unwrap(), Duration::ZERO);
+        let (transport, keeper) = Keeper::start(resumable, link);
         let dialing = node.upstream.pool.dialing(Destination::Session(target));
         node.upstream
-            .run(dialing, CallKind::Grpc, transport, None)
+            .run(dialing, CallKind::Grpc, transport, keeper)
             .await
             .unwrap()
     };

@@ -12,7 +12,7 @@ use super::{Purpose, TunnelRequest, Upstream};
 use crate::health::{Facts, Fleet, Health, Reports};
 use crate::port::sidecars;
 use crate::port::{
-    Directories, Grant, Identity, KeyRejection, NoResponse, Nodes, RelayState, WorkerPort, serve,
+    Directories, Grant, Identity, KeyRejection, NoResponse, Nodes, WorkerPort, serve,
 };
 use crate::relay::Frames;
 use crate::telemetry::metrics::Metrics;
@@ -482,8 +482,8 @@ impl Nodes for Others {
         Some(Duration::from_millis(if apart { 80 } else { 0 }))
     }
 
-    fn relay_state(&self, _node: NodeId) -> RelayState {
-        RelayState::Usable
+    fn avoids(&self, _node: NodeId) -> bool {
+        false
     }
 }
 

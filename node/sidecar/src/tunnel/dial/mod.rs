@@ -34,7 +34,6 @@ use pontoon_proto::id::{RequestId, WorkerId};
 use pontoon_proto::link::{Frame, RoundTrip};
 use pontoon_proto::ticket::Ticket;
 use pontoon_proto::worker::OpenTunnel;
-use splice::NodeStream;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -51,9 +50,11 @@ const ACCEPTED_WITHIN: Duration = Duration::from_millis(100);
 const RESPONSE_MAX: usize = 16 * 1024;
 
 /// The responses to a CONNECT after which there is certainly no tunnel. After any other failure there may be one whose
-/// 200 was lost. (Older relaying nodes send 502 where newer ones send 504; that matters to a session only if its
-/// entry node dies in the same moment.)
+/// 200 was lost.
 const REJECTED: [u16; 5] = [400, 401, 403, 502, 503];
+
+/// The error for a request without `OpenTunnel.resume`.
+pub(crate) const NO_SECRET: &str = "the tunnel request has no secret";
 
 /// A tunnel that a node has requested.
 pub(crate) struct TunnelRequest {
@@ -69,12 +70,10 @@ pub(crate) struct TunnelRequest {
     pub(crate) slot: Option<u32>,
     /// The CONNECT begins a link.
     pub(crate) is_link: bool,
-    /// The secret of a resumable tunnel.
+    /// The secret with which the tunnel is resumed; `None` for a probe, an idle link or a credit stream.
     pub(crate) secret: Option<Ticket>,
     /// It is for one stateless call without a credit.
     pub(crate) unslotted: bool,
-    /// The instance to announce on its links, if the node supports pipelined opens.
-    pub(crate) instance: Option<u64>,
     /// The number of its open, if that is pipelined.
     pub(crate) pipelined: Option<u64>,
 }
@@ -97,7 +96,6 @@ impl TunnelRequest {
             slot: has_session.then_some(open.slot),
             is_link: open.idle_link || secret.is_some(),
             unslotted: open.unslotted,
-            instance: open.pipelining.then_some(incarnation.instance),
             pipelined: open.pipelined.map(|open| open.number),
             secret,
         }
@@ -133,14 +131,14 @@ pub(crate) struct NodeConnection {
     address: String,
     /// The first estimate: the duration of the CONNECT.
     round_trip: RoundTrip,
-    instance: Option<u64>,
+    /// The sidecar's instance, with which a link begins.
+    instance: u64,
 }
 
 impl NodeConnection {
     pub(crate) fn into_link(self) -> NodeLink {
         let mut link = Link::dialed(Box::new(self.stream), &self.read_ahead, self.round_trip);
-        self.instance
-            .inspect(|instance| link.send(&Frame::Instance(*instance)));
+        link.send(&Frame::Instance(self.instance));
         NodeLink {
             link,
             address: self.address.into(),
@@ -155,16 +153,10 @@ pub(crate) enum FirstLink {
     Unconfirmed(Arc<str>),
 }
 
-/// The node's side of a tunnel.
-pub(crate) enum NodeSide<'a> {
-    Link(Registration<'a>, FirstLink),
-    /// Raw bytes, for nodes of 0.2.0 and clusters that have any.
-    Plain(Box<NodeConnection>),
-}
-
 /// Both sides of a tunnel that is up.
 pub(crate) struct Dialed<'a> {
-    pub(crate) node: NodeSide<'a>,
+    pub(crate) registration: Registration<'a>,
+    pub(crate) link: FirstLink,
     pub(crate) worker: Connection,
 }
 
@@ -181,9 +173,8 @@ impl Status {
 }
 
 impl<'a> Dialed<'a> {
-    /// Copies bytes until the tunnel ends or `cut` aborts it. Then closes the worker's connection, and calls `closed`
-    /// with the number of bytes that the worker has received, or `None` after an abort. A link may need longer to
-    /// deliver the last bytes.
+    /// Copies bytes until the tunnel ends or `cut` aborts it. Then closes the worker's connection, and calls `closed`.
+    /// The link may need longer to deliver the last bytes.
     ///
     /// The future is boxed, so that it holds no copy of its arguments.
     pub(crate) fn forward(
@@ -191,39 +182,31 @@ impl<'a> Dialed<'a> {
         incarnation: &'a WorkerIncarnation,
         order: &'a TunnelRequest,
         (attempt, cut): (Option<&'a Attempt>, &'a CancellationToken),
-        closed: impl FnOnce(Option<u64>) + Send + 'a,
+        closed: impl FnOnce() + Send + 'a,
     ) -> BoxFuture<'a, ()> {
-        let copy = move |node| {
-            let splice = splice::splice(incarnation, node, self.worker, order.id, attempt);
-            let splice = splice.boxed();
-            let cancelled = OnWake::new(cut.cancelled());
-            let delivered = async move {
-                tokio::select! {
-                    biased;
-                    delivered = splice, if !cut.is_cancelled() => Some(delivered),
-                    () = cancelled => None,
-                }
-            };
-            delivered.map(closed)
-        };
-        match self.node {
-            NodeSide::Link(registration, first) => {
-                let (stream, driver) = link::tunnel(link::Side::Sidecar);
-                let handle = driver.handle().clone();
-                let keeper = keeper::keep(incarnation, order, registration, driver, first).boxed();
-                link::drive(handle, copy(NodeStream::resumable(stream)), keeper).boxed()
+        let (stream, driver) = link::tunnel(link::Side::Sidecar);
+        let handle = driver.handle().clone();
+        let keeper = keeper::keep(incarnation, order, self.registration, driver, self.link).boxed();
+        let splice = splice::splice(incarnation, stream, self.worker, order.id, attempt).boxed();
+        let cancelled = OnWake::new(cut.cancelled());
+        let copy = async move {
+            tokio::select! {
+                biased;
+                () = splice, if !cut.is_cancelled() => {}
+                () = cancelled => {}
             }
-            NodeSide::Plain(node) => copy(NodeStream::plain(node.stream, node.read_ahead)).boxed(),
-        }
+        };
+        link::drive(handle, copy.map(|()| closed()), keeper).boxed()
     }
 }
 
-/// Opens a tunnel and closes it immediately, to test the connection.
+/// Connects to the worker and to the node, and closes both connections immediately.
 pub(crate) async fn probe(
     incarnation: &WorkerIncarnation,
     order: &TunnelRequest,
 ) -> Result<(), String> {
-    dial(incarnation, order).await.map(drop)
+    let _worker = dial_worker(incarnation, order).await?;
+    dial_node(incarnation, order).await.map(drop)
 }
 
 /// Connects to both sides: first to the worker, so that no CONNECT is sent while it can't be reached.
@@ -235,24 +218,24 @@ pub(crate) async fn dial<'a>(
     incarnation: &'a WorkerIncarnation,
     order: &TunnelRequest,
 ) -> Result<Dialed<'a>, String> {
+    let secret = order.secret.ok_or(NO_SECRET)?;
     let worker = dial_worker(incarnation, order).await?;
-    let register = |secret| incarnation.links.register(secret, &order.urls);
-    let registration = order.secret.map(register).transpose()?;
+    let registration = incarnation.links.register(secret, &order.urls)?;
     let mut unconfirmed = None;
     let dialed = try_routes_in_time(incarnation, order, &mut unconfirmed).await;
-    let node = match (dialed, registration, unconfirmed) {
-        (Ok(node), None, _) => NodeSide::Plain(Box::new(node)),
-        (Ok(node), Some(registration), _) => NodeSide::Link(
-            registration,
-            FirstLink::Confirmed(Box::new(node.into_link())),
-        ),
-        (Err(cause), Some(registration), Some(address)) if order.may_resume_unconfirmed() => {
+    let link = match (dialed, unconfirmed) {
+        (Ok(node), _) => FirstLink::Confirmed(Box::new(node.into_link())),
+        (Err(cause), Some(address)) if order.may_resume_unconfirmed() => {
             tracing::info!(session = %order.id, cause, "a CONNECT got no response; resuming its tunnel");
-            NodeSide::Link(registration, FirstLink::Unconfirmed(address))
+            FirstLink::Unconfirmed(address)
         }
-        (Err(cause), ..) => return Err(cause),
+        (Err(cause), _) => return Err(cause),
     };
-    Ok(Dialed { node, worker })
+    Ok(Dialed {
+        registration,
+        link,
+        worker,
+    })
 }
 
 /// Connects to the worker. If several processes share its main port, all connections of a session go to one of them.
@@ -618,6 +601,6 @@ async fn exchange(
         read_ahead: read[length..].into(),
         address: url.to_owned(),
         round_trip: RoundTrip::of_sample(sent.elapsed()),
-        instance: order.instance,
+        instance: incarnation.instance,
     })
 }

@@ -3,14 +3,12 @@
 use crate::incarnation::WorkerIncarnation;
 use crate::tunnel::attempts::Attempt;
 use crate::worker::target::{self, Connection};
-use bytes::BytesMut;
 use futures::FutureExt as _;
 use futures::future::FusedFuture as _;
 use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_net::link;
 use pontoon_net::socket::ResetLatch;
-use pontoon_net::tls::Stream;
 use pontoon_proto::id::RequestId;
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -19,16 +17,11 @@ use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
-use tokio::time::sleep;
-use tokio_util::either::Either;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio_util::io::InspectReader;
 
 /// How long a worker that has stopped reading may take to send the rest of its response.
 const EARLY_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long a node may take to read that response before the tunnel is reset.
-const DELIVERED_WITHIN: Duration = Duration::from_millis(50);
 
 /// Maximum size of one read, in bytes: 1,600 reads a second at 100 MB/s.
 const READ_MAX: usize = 64 * 1024;
@@ -39,30 +32,6 @@ thread_local! {
     static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_MAX]);
 }
 
-/// The node's side of a tunnel.
-pub(super) struct NodeStream {
-    stream: Either<link::Stream, Box<Stream>>,
-    /// The bytes that followed the response to the CONNECT of a plain tunnel.
-    read_ahead: BytesMut,
-}
-
-impl NodeStream {
-    pub(super) fn resumable(stream: link::Stream) -> Self {
-        Self {
-            stream: Either::Left(stream),
-            read_ahead: BytesMut::new(),
-        }
-    }
-
-    /// Closing it resets the connection until all of the worker's bytes were sent, so that an aborted stream never looks
-    /// complete: not when its session ends, and not when this process is killed.
-    pub(super) fn plain(stream: Stream, read_ahead: BytesMut) -> Self {
-        let _or_closed = stream.socket().set_reset_on_close(true);
-        let stream = Either::Right(Box::new(stream));
-        Self { stream, read_ahead }
-    }
-}
-
 /// The operation that failed in one direction of a tunnel.
 #[derive(Debug)]
 enum Broken {
@@ -70,20 +39,16 @@ enum Broken {
     Writing(io::Error),
 }
 
-/// Copies bytes until both sides have finished. If one fails, the other is reset. Returns the number of bytes sent to
-/// the worker before it closed its side: it can't have responded to any later ones.
+/// Copies bytes until both sides have finished. If one fails, the other is reset.
 ///
 /// A worker may respond and close before it has the whole request. That response is still delivered.
 pub(super) async fn splice(
     incarnation: &WorkerIncarnation,
-    NodeStream {
-        stream: mut node,
-        read_ahead,
-    }: NodeStream,
+    mut node: link::Stream,
     worker: Connection,
     id: RequestId,
     attempt: Option<&Attempt>,
-) -> u64 {
+) {
     let counters = &incarnation.counters;
     counters.tunnels_opened.add();
     let _open = counters.tunnels_open.enter();
@@ -99,13 +64,11 @@ pub(super) async fn splice(
     });
     let sent = AtomicU64::new(0);
     let received = AtomicU64::new(0);
-    let mut delivered = None;
     let reset = ResetLatch::default();
-    let mut is_unread = false;
     let spliced = {
         let (from_node, mut to_node) = tokio::io::split(&mut node);
         let (from_worker, mut to_worker) = tokio::io::split(&mut worker);
-        let from_node = InspectReader::new(read_ahead.chain(from_node), |_: &[u8]| {
+        let from_node = InspectReader::new(from_node, |_: &[u8]| {
             if silence.is_watching() {
                 *last_input.lock() = Some(clock::now());
             }
@@ -125,7 +88,7 @@ pub(super) async fn splice(
             tokio::select! {
                 done = &mut downward => match done {
                     Ok(()) if upward.is_terminated() => break Ok(()),
-                    Ok(()) => delivered = Some(sent.load(Ordering::Relaxed)),
+                    Ok(()) => {}
                     Err(broken) => break Err(broken),
                 },
                 done = &mut upward => match done {
@@ -134,39 +97,21 @@ pub(super) async fn splice(
                     // The worker has stopped reading, and its response may say why.
                     Err(Broken::Writing(error)) if !downward.is_terminated() => {
                         reset.write_failed(&error);
-                        is_unread = true;
                         let rest = clock::within(EARLY_RESPONSE_TIMEOUT, &mut downward).await;
                         break rest.unwrap_or(Err(Broken::Writing(error)));
                     }
-                    Err(Broken::Writing(_)) => {
-                        is_unread = true;
-                        break Ok(());
-                    }
+                    Err(Broken::Writing(_)) => break Ok(()),
                     Err(broken) => break Err(broken),
                 },
             }
         }
     };
-    if let (Err(Broken::Reading(_)), Either::Right(_)) = (&spliced, &node) {
-        // A reset discards unread data, so the node gets time to read it first.
-        sleep(DELIVERED_WITHIN).await;
-    }
 
     let up = sent.into_inner();
     let down = received.into_inner();
     let seconds = started.elapsed().as_secs_f64();
     match spliced {
         Ok(()) => {
-            if let Either::Right(plain) = &node {
-                let _or_closed = plain.socket().set_reset_on_close(false);
-            }
-            if is_unread && matches!(node, Either::Right(_)) {
-                // Closing a socket with unread data resets it, and discards the part of the response that is not sent yet.
-                let mut sink = tokio::io::sink();
-                let discard = Box::pin(tokio::io::copy(&mut node, &mut sink));
-                let _or_late = clock::within(EARLY_RESPONSE_TIMEOUT, discard).await;
-            }
-
             tracing::info!(session = %id, down, up, seconds, "a tunnel has closed");
         }
         Err(Broken::Reading(error) | Broken::Writing(error)) => {
@@ -174,7 +119,6 @@ pub(super) async fn splice(
             tracing::info!(session = %id, %error, seconds, "a tunnel failed");
         }
     }
-    delivered.unwrap_or(up)
 }
 
 /// Copies until the end of the input, and counts the bytes.
@@ -216,6 +160,7 @@ async fn copy(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::io::AsyncReadExt as _;
 
     #[tokio::test]
     async fn tunnels_that_share_a_buffer_keep_their_bytes_while_their_readers_are_slow() {
