@@ -245,6 +245,10 @@ pub const PROBE_TRANSFER: u64 = 128 * 1024;
 /// provokes this rejection to validate the rest without attaching.
 pub const MALFORMED_SESSION: &str = "request_id must have 16 bytes";
 
+/// The beginning of the rejection of a hello with an unknown region. A sidecar keeps trying, because that region's first node may
+/// join later (K-ATT-11).
+pub const NO_REGION: &str = "there is no region";
+
 fn answer(status: &str, text: &str) -> String {
     format!(
         "HTTP/1.1 {status}\r\ncontent-type: text/plain\r\ncache-control: no-store\r\n\

@@ -17,10 +17,14 @@ pub enum Code {
     Unreachable = 69,
     /// A bug in Pontoon.
     Bug = 70,
+    /// The operating system has failed a request, such as for a port or a process.
+    System = 71,
     /// The cluster is not healthy or not ready. A later retry may help.
     NotNow = 75,
     /// The token is missing, unknown or does not permit this.
     Permission = 77,
+    /// The nodes have rejected the sidecar permanently, or another has replaced it. A restart does not help.
+    Rejected = 78,
 }
 
 impl Code {
@@ -30,8 +34,10 @@ impl Code {
             Code::Usage,
             Code::Unreachable,
             Code::Bug,
+            Code::System,
             Code::NotNow,
             Code::Permission,
+            Code::Rejected,
         ]
         .into_iter()
         .find(|code| *code as u8 == number)

@@ -335,6 +335,7 @@ impl Check<'_> {
                 .flat_map(|version| version.to_bytes())
                 .collect(),
             region: settings.region.clone(),
+            build: env!("CARGO_PKG_VERSION").to_owned(),
             stateless: !settings.recycle,
             held: vec![HeldSession::default()],
             ..Hello::default()

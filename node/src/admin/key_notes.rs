@@ -1,15 +1,11 @@
-//! Words the notes about keys that expire soon, and about sidecars whose key has expired (O-WRN-10).
+//! Words the notes about keys that expire soon (O-WRN-10), and collects those that the nodes report.
 
 use super::Context;
 use pontoon_ctl::findings::Kind;
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::KeyId;
-use pontoon_proto::peer;
-use pontoon_proxy::peer::Peers;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Key, KeyKind, KeyTimes};
-use pontoon_raft::cluster::Cluster;
 use std::collections::{BTreeMap, BTreeSet};
 
 const WEEK: u64 = 7 * 24 * 60 * 60;
@@ -19,8 +15,6 @@ const CLOCK_SLACK: u64 = 300;
 
 /// The maximum number of expiring keys with a note.
 const NOTES_MAX: usize = 10;
-
-const NEW_TOKEN: &str = "start it with a new token from `pontoon worker token FUNCTION`";
 
 impl Context {
     pub(super) fn key_notes(&self, catalog: &Catalog) -> Vec<pb::Warning> {
@@ -96,38 +90,6 @@ fn expiring(key: &Key, expiry: u64) -> pb::Warning {
         subject: "key".to_owned(),
         ..Default::default()
     }
-}
-
-/// This node's notes about the sidecars that it has rejected.
-pub(crate) fn rejected_sidecars(cluster: &Cluster, peers: &Peers) -> Vec<peer::Warning> {
-    let workers_of = |host: &str| {
-        let mut workers = BTreeSet::new();
-        for directory in cluster.local_directories() {
-            let is_there = |id: &_| {
-                directory
-                    .sidecar_host(*id)
-                    .is_some_and(|one| one.name == host)
-            };
-            workers.extend(directory.workers().map(|worker| worker.id).filter(is_there));
-        }
-        workers
-    };
-    let note = |(host, key): (String, KeyId)| peer::Warning {
-        what: format!(
-            "a sidecar on {} was rejected, because its key {key} has expired",
-            if host.is_empty() {
-                "an unknown host"
-            } else {
-                &host
-            }
-        ),
-        cure: NEW_TOKEN.to_owned(),
-        kind: Kind::Expiry.into(),
-        subject: host,
-        is_problem: false,
-    };
-    let rejected = peers.workers().rejected.list(workers_of);
-    rejected.into_iter().map(note).collect()
 }
 
 #[cfg(test)]

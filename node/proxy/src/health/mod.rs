@@ -22,7 +22,7 @@ pub use fleet::{Facts, Fleet};
 pub use losses::{Departure, Losses, Machine, ModelHashes};
 pub(crate) use model::Recovery;
 pub(crate) use output::{OutputFilter, is_grpc_probe};
-pub use rejected::RejectedSidecars;
+pub use rejected::{RejectedFor, RejectedSidecars};
 pub use reports::{Problem, Reports, Trouble};
 pub use table::Model;
 pub(crate) use table::{HealthState, HealthStates};

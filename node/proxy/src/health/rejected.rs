@@ -1,4 +1,4 @@
-//! Remembers the sidecars that this node has rejected for an expired key, until their hosts attach again (O-WRN-10b).
+//! Remembers the sidecars that this node has rejected for an expired key or an old build, until their hosts attach again (O-WRN-10b).
 
 use parking_lot::Mutex;
 use pontoon_net::clock;
@@ -17,9 +17,18 @@ const HOSTS_MAX: usize = 16;
 #[derive(Clone, Debug, Default)]
 pub struct RejectedSidecars(Arc<Mutex<BTreeMap<String, Rejection>>>);
 
+/// The reason for a rejection that only the machine's operator can remedy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RejectedFor {
+    /// This worker key has expired.
+    ExpiredKey(KeyId),
+    /// The sidecar has this version, which is not served.
+    OldBuild(String),
+}
+
 #[derive(Debug)]
 struct Rejection {
-    key: KeyId,
+    reason: RejectedFor,
     at: Instant,
     /// The host's workers in the first listing afterwards. Any other has attached since, possibly at another node.
     earlier_workers: Option<BTreeSet<WorkerId>>,
@@ -27,26 +36,29 @@ struct Rejection {
 
 impl RejectedSidecars {
     /// Returns whether the rejection is new.
-    pub(crate) fn reject(&self, host: &str, key: KeyId) -> bool {
+    pub(crate) fn reject(&self, host: &str, reason: RejectedFor) -> bool {
         let mut hosts = self.0.lock();
         hosts.retain(|_, one| one.at.elapsed() < KEPT_FOR);
         let rejection = Rejection {
-            key,
+            reason: reason.clone(),
             at: clock::now(),
             earlier_workers: None,
         };
         (hosts.len() < HOSTS_MAX || hosts.contains_key(host))
             && hosts
                 .insert(host.to_owned(), rejection)
-                .is_none_or(|known| known.key != key)
+                .is_none_or(|known| known.reason != reason)
     }
 
     pub(crate) fn attach(&self, host: &str) {
         self.0.lock().remove(host);
     }
 
-    /// The hosts with their keys. `workers_of` returns the current workers of a host.
-    pub fn list(&self, workers_of: impl Fn(&str) -> BTreeSet<WorkerId>) -> Vec<(String, KeyId)> {
+    /// The hosts with their reasons. `workers_of` returns the current workers of a host.
+    pub fn list(
+        &self,
+        workers_of: impl Fn(&str) -> BTreeSet<WorkerId>,
+    ) -> Vec<(String, RejectedFor)> {
         let mut hosts = self.0.lock();
         hosts.retain(|host, one| {
             let workers = workers_of(host);
@@ -55,7 +67,7 @@ impl RejectedSidecars {
         });
         hosts
             .iter()
-            .map(|(host, one)| (host.clone(), one.key))
+            .map(|(host, one)| (host.clone(), one.reason.clone()))
             .collect()
     }
 }
@@ -67,7 +79,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn o_wrn_10b_rejection_lasts_a_day_or_until_its_host_attaches_at_any_node() {
         let rejected = RejectedSidecars::default();
-        let key = KeyId::from_random([1; 16]);
+        let key = || RejectedFor::ExpiredKey(KeyId::from_random([1; 16]));
         let hosts = |workers_of_b: u8| {
             let workers_of = |host: &str| {
                 let count = if host == "b" { workers_of_b } else { 0 };
@@ -80,9 +92,9 @@ mod tests {
         assert!(
             ["a", "b", "c"]
                 .iter()
-                .all(|host| rejected.reject(host, key))
+                .all(|host| rejected.reject(host, key()))
         );
-        assert!(!rejected.reject("a", key));
+        assert!(!rejected.reject("a", key()));
         assert_eq!(hosts(1), "abc");
         rejected.attach("a");
         assert_eq!(

@@ -204,9 +204,6 @@ impl Problem {
     }
 
     fn from_message(report: &WorkerReport) -> Self {
-        // Releases up to 0.6.0 don't report which stalled calls have ended.
-        let is_recent = Duration::from_millis(report.stalled_ms) < SHOWN_FOR;
-        let of_older_node = if is_recent { report.stalled_calls } else { 0 };
         let ago = |ms| clock::now().checked_sub(Duration::from_millis(ms));
         Self {
             is_ejected: report.ejected,
@@ -221,7 +218,7 @@ impl Problem {
                 .map(|name| printable(name))
                 .collect(),
             stalled_calls: report.stalled_calls,
-            stalled_in_flight: report.stalled_in_flight.unwrap_or(of_older_node),
+            stalled_in_flight: report.stalled_in_flight.unwrap_or_default(),
             stalled_ended: report.stalled_ended,
             stall: ago(report.stalled_ms)
                 .zip(ago(report.silent_ms))
@@ -273,7 +270,7 @@ pub struct Reports {
     by_node: Arc<Mutex<ByNode>>,
     /// The workers that have left without a drain.
     pub losses: Losses,
-    /// The sidecars that this node has rejected for an expired key.
+    /// The sidecars that this node has rejected for an expired key or an old build.
     pub rejected: RejectedSidecars,
 }
 

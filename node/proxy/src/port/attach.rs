@@ -6,6 +6,7 @@
 
 use super::control::Control;
 use super::directories::{Directories, Grant, KeyRejection, is_bound};
+use super::floor;
 use super::hello::{
     AcceptedHello, Rejection, STANDBY, accept_hello, changed, invalid_key, lost, malformed,
     read_directory, replaced, shown, unavailable,
@@ -13,6 +14,7 @@ use super::hello::{
 use super::sidecars::{NewStream, QUEUE, Report, Sender, try_send};
 use super::unauthenticated::ConnectionPermit;
 use super::{WorkerPort, rollback, takeover};
+use crate::health::RejectedFor;
 use crate::timeouts;
 use futures::StreamExt as _;
 use pontoon_net::{clock, tasks};
@@ -221,13 +223,33 @@ async fn authenticate(
         Err(_) => return Err(unavailable("timed out waiting for the hello")),
     };
     let grant = grant(directories, request.metadata()).await?;
-    let host = shown(&hello.host);
+    // The oldest sidecars don't send their host, but are named after it by default.
+    let host = shown(if hello.host.is_empty() {
+        &hello.name
+    } else {
+        &hello.host
+    });
+    let build = shown(&hello.build);
     let accepted = accept_hello(directories, &port.identity.name, hello, grant).await;
     let rejected = port.health.rejected_sidecars();
     match &accepted {
         Ok(_) if grant.key_valid => rejected.attach(&host),
-        Err((Reason::Key, _)) if grant.key_expired && rejected.reject(&host, grant.key) => {
+        Err((Reason::Key, _))
+            if grant.key_expired && rejected.reject(&host, RejectedFor::ExpiredKey(grant.key)) =>
+        {
             tracing::warn!(key = %grant.key, host, "a sidecar was rejected, because its key has expired");
+        }
+        Err(_)
+            if grant.key_valid
+                && !floor::is_served(&build)
+                && rejected.reject(&host, RejectedFor::OldBuild(build.clone())) =>
+        {
+            tracing::warn!(
+                host,
+                build,
+                "a sidecar was rejected, because it is older than {}",
+                floor::MIN_SIDECAR
+            );
         }
         _ => {}
     }

@@ -2,12 +2,13 @@
 //! directory, and turns the reply into an acceptance or a rejection.
 
 use super::directories::{Directories, Grant, NoResponse};
+use super::floor::{self, MIN_SIDECAR, UPGRADE_SIDECAR};
 use super::links::Minimum;
 use super::sidecars::StreamId;
 use crate::timeouts;
 use crate::tunnel::WorkerRef;
 use pontoon_proto::connect::ROUND_TRIP_MAX;
-use pontoon_proto::connect::{MALFORMED_SESSION, SPARES_MAX, printable};
+use pontoon_proto::connect::{MALFORMED_SESSION, NO_REGION, SPARES_MAX, printable};
 use pontoon_proto::id::{NodeBoot, RegionId, RequestId, VersionId, WorkerId};
 use pontoon_proto::worker::refused::Reason;
 use pontoon_proto::worker::{Hello, Succession};
@@ -25,7 +26,7 @@ const SLOTS_MAX: u32 = 16_384;
 /// The longest worker name that the directory keeps, in bytes.
 const NAME_MAX: usize = 128;
 
-/// The rejection of a sidecar that must stand by. It is temporary, so released sidecars retry too.
+/// The rejection of a sidecar that must stand by. It is temporary.
 pub(super) const STANDBY: &str =
     "another sidecar serves this worker process; this one takes over when that one exits";
 
@@ -196,6 +197,13 @@ pub(super) async fn accept_hello(
     hello: Hello,
     grant: Grant,
 ) -> Result<AcceptedHello, Rejection> {
+    if !floor::is_served(&hello.build) {
+        return Err(malformed(&format!(
+            "this sidecar is version {}, and nodes of {} need {MIN_SIDECAR} or later: {UPGRADE_SIDECAR}",
+            shown(&hello.build),
+            env!("CARGO_PKG_VERSION")
+        )));
+    }
     let worker = WorkerId::from_slice(&hello.worker_id)
         .ok_or_else(|| malformed("worker_id must have 16 bytes"))?;
     // A sidecar that names no version runs the one that its key is for.
@@ -213,7 +221,7 @@ pub(super) async fn accept_hello(
     }
     if grant.stateless && !hello.stateless {
         return Err(malformed(&format!(
-            "version {version} is stateless: its sidecars must run without --recycle, and be version 0.2.0 or later"
+            "version {version} is stateless: its sidecars must run without --recycle"
         )));
     }
     let region = match directories.region(&hello.region).await {
@@ -221,7 +229,7 @@ pub(super) async fn accept_hello(
         Ok(None) => {
             let name = printable(&hello.region);
             return Err(malformed(&format!(
-                "there is no region {name:?}: set --region to one that `pontoon region list` shows"
+                "{NO_REGION} {name:?}: set --region to one that `pontoon region list` shows"
             )));
         }
         Err(NoResponse) => return Err(unavailable("the catalog did not respond")),
@@ -271,17 +279,13 @@ pub(super) async fn accept_hello(
             Minimum::Fixed(hello.idle_links.min(SPARES_MAX))
         },
         grant,
-        recycling: match (hello.recycles, hello.stateless) {
-            (true, _) => Recycling::On,
-            (false, true) => Recycling::Off,
-            (false, false) => Recycling::Unknown,
+        recycling: if hello.recycles {
+            Recycling::On
+        } else {
+            Recycling::Off
         },
         serving: !hello.not_serving,
-        // Released sidecars report only their sessions.
-        fence: held
-            .values()
-            .copied()
-            .fold((hello.fence_generation, hello.fence_index), Ord::max),
+        fence: (hello.fence_generation, hello.fence_index),
         held,
         stream: StreamId {
             instance: hello.instance,

@@ -6,6 +6,7 @@
 //! for running tunnels. [`reconcile`] and [`key_watch`] keep sidecars and directories consistent. [`heartbeat`] measures a
 //! control stream, and [`takeover`] hands a worker to its restarted sidecar. In a burst, requests wait in the [`dial_queue`].
 //! [`revival`] finds the control streams of a dormant worker, and [`quorum`] exchanges quorum reports with sidecars.
+//! [`floor`] names the oldest sidecar that is served.
 
 mod accept;
 mod attach;
@@ -13,6 +14,7 @@ mod confirm;
 mod control;
 mod dial_queue;
 mod directories;
+pub mod floor;
 mod heartbeat;
 mod hello;
 mod key_watch;

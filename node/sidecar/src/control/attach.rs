@@ -33,7 +33,7 @@ const DELAYED_AFTER: Duration = Duration::from_millis(700);
 /// Why a worker is no longer attached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum DetachReason {
-    /// The nodes reject this sidecar permanently: the key, the version or the region is wrong.
+    /// The nodes reject this sidecar permanently: its key, its options or its build is wrong, or it was replaced.
     Rejected(Reason, String),
     /// The worker's id can't be used any more.
     Spent(String),

@@ -9,6 +9,7 @@ use crate::timeouts;
 use crate::transport::ConnectOptions;
 use pontoon_net::clock;
 use pontoon_net::grpc;
+use pontoon_proto::connect::NO_REGION;
 use pontoon_proto::connect::printable;
 use pontoon_proto::id::{RequestId, WorkerId};
 use pontoon_proto::worker::refused::Reason;
@@ -271,6 +272,9 @@ impl<K: StreamEvents> Stream<'_, K> {
                 return Err(match WorkerId::from_slice(&refused.predecessor) {
                     Some(id) if reason == Reason::TakeOver => StreamEnd::Redirected(id),
                     _ if refused.standby => StreamEnd::Standby,
+                    _ if refused.text.starts_with(NO_REGION) => {
+                        StreamEnd::Rejected(Reason::Unavailable, printable(&refused.text))
+                    }
                     _ => StreamEnd::Rejected(reason, printable(&refused.text)),
                 });
             }
@@ -348,10 +352,6 @@ impl<K: StreamEvents> Stream<'_, K> {
         let mut late = self.timer(timers.suspect);
         let mut silence = self.timer(timers.close);
         let mut is_suspect = false;
-        // Nodes up to 0.2.0 ignore the health in the hello.
-        if !self.reported.serving {
-            self.send(Message::Health(Health::default()));
-        }
         self.report(&status.borrow_and_update().clone());
         loop {
             tokio::select! {

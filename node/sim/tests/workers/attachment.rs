@@ -1,5 +1,5 @@
-//! Tests of a worker that the nodes have declared lost and that attaches again under a new id (K-ATT-5), and of one whose key
-//! is revoked while its directory has no quorum (K-ATT-4).
+//! Tests of a worker that the nodes have declared lost and that attaches again under a new id (K-ATT-5), of one whose key
+//! is revoked while its directory has no quorum (K-ATT-4), and of one whose region does not exist yet (K-ATT-11).
 
 use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, worker_ports};
 use crate::workers::load_balancer::LoadBalancer;
@@ -127,5 +127,32 @@ fn k_att_4_worker_with_a_revoked_key_gets_no_calls_while_its_directory_has_no_qu
         }
         assert_eq!(workers[0].received().len(), 2);
         assert!(!has_quorum());
+    });
+}
+
+#[test]
+fn k_att_11_sidecar_attaches_when_its_region_is_created() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &[("a-1", "a")]).await;
+        let function = fixture.function(&[]).await;
+        let worker = Worker::start(&sim, "early", "b");
+        let sidecar = Sidecar::start(&fixture.cluster, &function, &worker, &[]);
+        sim.advance(secs(60)).await;
+        assert_eq!(
+            sidecar.process.log().matches("there is no region").count(),
+            1
+        );
+
+        let node = fixture.cluster.add("b-1", "b");
+        node.start();
+        sidecar.attached(1).await;
+        assert_eq!(
+            fixture
+                .client
+                .sum(&fixture.nodes[0], &function, &[])
+                .await
+                .worker(),
+            "early"
+        );
     });
 }

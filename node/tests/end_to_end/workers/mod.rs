@@ -7,6 +7,7 @@
 //!
 //! [`early_responses`] and [`truncation`] test how the kernel closes connections, with the scripted workers of [`fixtures`].
 //! [`health_checks`] and [`routes`] need TLS, [`reattachment`] and [`canary`] child processes, and [`forward_proxies`] environment variables.
+//! [`rejections`] reads the exit code of a process.
 
 mod balancers;
 mod canary;
@@ -20,6 +21,7 @@ mod ingress;
 mod ordinary;
 mod plain;
 mod reattachment;
+mod rejections;
 mod routes;
 mod truncation;
 

@@ -1,10 +1,13 @@
-//! Tests of the messages that reach a node while it waits for an attaching sidecar to release a stale session.
+//! Tests of an attach: its rejection, and the messages that arrive while the node waits for the release of a stale session.
 
 use super::sidecar::{WITHIN, attached_at};
 use super::{Group, HOME, KEY, Node, REGION, until};
+use crate::health::RejectedFor;
 use futures::{StreamExt as _, stream};
 use pontoon_net::{grpc, random};
 use pontoon_proto::id::{RequestId, WorkerId};
+use pontoon_proto::worker::node_message;
+use pontoon_proto::worker::refused::Reason;
 use pontoon_proto::worker::sidecar_message::Message;
 use pontoon_proto::worker::worker_client::WorkerClient;
 use pontoon_proto::worker::{
@@ -114,4 +117,36 @@ async fn session_whose_process_is_reported_lost_during_the_attach_ends() {
     .await;
     assert_eq!(reason, EndReason::WorkerLost);
     assert!(!group.directory().is_unreachable(worker));
+}
+
+#[tokio::test]
+async fn k_att_10_old_sidecar_is_rejected_with_both_versions_and_its_host_is_remembered() {
+    let group = Group::new(1);
+    let node = Node::start(&group, 1).await;
+    let worker = WorkerId::from_random(random::bytes());
+    let hello = Hello {
+        build: "0.5.0".to_owned(),
+        host: "gpu-1".to_owned(),
+        ..hello(worker)
+    };
+    let first = control_stream(&node, hello, Vec::new())
+        .await
+        .message()
+        .await;
+    let Some(node_message::Message::Refused(rejection)) = first.unwrap().unwrap().message else {
+        panic!("the sidecar was accepted");
+    };
+    assert_eq!(rejection.reason(), Reason::Malformed);
+    for part in ["0.5.0", "0.6.0", env!("CARGO_PKG_VERSION"), "upgrade"] {
+        assert!(rejection.text.contains(part), "{}", rejection.text);
+    }
+    assert!(group.directory().worker(worker).is_none());
+    let hosts = node.port.health.rejected_sidecars().list(|_| [].into());
+    assert_eq!(
+        hosts,
+        [(
+            "gpu-1".to_owned(),
+            RejectedFor::OldBuild("0.5.0".to_owned())
+        )]
+    );
 }

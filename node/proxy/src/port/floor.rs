@@ -1,0 +1,35 @@
+//! The oldest sidecar that a node serves (K-ATT-10).
+
+use semver::Version;
+
+/// The oldest release whose sidecar needs no code that this build lacks.
+pub const MIN_SIDECAR: Version = Version::new(0, 6, 0);
+
+/// Whether a sidecar of this build is served. Only the hello of `--check` in 0.8.0 names none.
+pub fn is_served(build: &str) -> bool {
+    build.is_empty() || Version::parse(build).is_ok_and(|build| build >= MIN_SIDECAR)
+}
+
+/// The remedy for a sidecar that is not served.
+pub const UPGRADE_SIDECAR: &str = "upgrade pontoon on that machine: `pontoon worker token FUNCTION` prints the command that installs it";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn k_att_10_builds_are_compared_as_versions() {
+        for build in [
+            "",
+            "0.6.0",
+            "0.10.0",
+            "1.0.0-rc.1",
+            env!("CARGO_PKG_VERSION"),
+        ] {
+            assert!(is_served(build), "{build}");
+        }
+        for build in ["0.1.0", "0.5.10", "latest"] {
+            assert!(!is_served(build), "{build}");
+        }
+    }
+}
