@@ -11,14 +11,14 @@ from typing import NamedTuple
 
 import released_binaries
 import restores
+import sidecar_floor
+import skipped_release
 import upgrades
-from released_binaries import LAST, RELEASES, Release
-from released_features import FEATURES, Connect, SavedUsage, Usage
+from released_binaries import LAST, RELEASES, SIDECAR_FLOOR, Release
+from released_features import FEATURES, Connect, SavedUsage, Sessions, Usage
 from upgraded_cluster import Cluster
 
 LOG_LINES = 60
-# The oldest data, and that of the release before the last.
-ROLLED_THROUGH_LAST = [RELEASES[0], RELEASES[-2]]
 
 
 class Binaries(NamedTuple):
@@ -60,10 +60,29 @@ def through_last(release: Release, binaries: Binaries, home: Path) -> str:
     return f"{len(features)} features survived rolling upgrades through {LAST.version}, and no replica differed"
 
 
+def skipped(release: Release, binaries: Binaries, home: Path) -> str:
+    with Cluster(home, binaries.released[release]) as cluster:
+        features = upgrades.fill(cluster, release, [Sessions])
+        skipped_release.check(cluster, features, binaries.released[LAST], binaries.new)
+    return "a node of this build served only after the other nodes were upgraded"
+
+
+def sidecar(release: Release, binaries: Binaries, home: Path) -> str:
+    with Cluster(home, binaries.new) as cluster:
+        cluster.start()
+        if release == SIDECAR_FLOOR:
+            sidecar_floor.check_served(cluster, binaries.released[release])
+            return "its sidecar served sessions and stateless calls, also after a node's restart"
+        sidecar_floor.check_rejected(cluster, binaries.released[release])
+        return "its sidecar was rejected, and status named its machine"
+
+
 SCENARIOS: list[tuple[Scenario, list[Release]]] = [
     (upgrade, RELEASES),
     (backup, [release for release in RELEASES if release.format >= restores.BACKUP_FORMAT]),
-    (through_last, ROLLED_THROUGH_LAST),
+    (through_last, [RELEASES[0], RELEASES[-2]]),
+    (skipped, [RELEASES[-2]]),
+    (sidecar, [RELEASES[RELEASES.index(SIDECAR_FLOOR) - 1], SIDECAR_FLOOR]),
 ]
 
 
