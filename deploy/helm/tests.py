@@ -126,19 +126,18 @@ class Rendered(unittest.TestCase):
         host: Values = {"cluster": {"host": "gw.example.test"}}
         node_port = {"type": "NodePort", "service": {"spec": {"ports": [{"name": "clients", "nodePort": 30443}]}}}
         route = {"parentRefs": [{"name": "a"}, {"name": "b", "port": 443}], "hostnames": ["gw.example.test"]}
-        cases: list[tuple[Values, str, int | None]] = [
-            (host, "gw.example.test:443", 443),
-            ({**host, "services": {"clients": {"port": 8443}}}, "gw.example.test:8443", 8443),
-            ({**host, "services": {"clients": node_port}}, "gw.example.test:30443", 30443),
-            ({**host, "services": {"clients": {"port": 10443}}, "routes": {"clients": route}}, "gw.example.test:443", 443),
-            ({**host, "settings": {"clients.link_port": 444}}, "gw.example.test:443", 444),
-            ({**host, "settings": {"advertise.client": "edge.example.test:444"}}, "edge.example.test:444", None),
-            ({**host, "settings": {"advertise": {"client": "edge.example.test:444"}}}, "edge.example.test:444", None),
+        cases: list[tuple[Values, str]] = [
+            (host, "gw.example.test:443"),
+            ({**host, "services": {"clients": {"port": 8443}}}, "gw.example.test:8443"),
+            ({**host, "services": {"clients": node_port}}, "gw.example.test:30443"),
+            ({**host, "services": {"clients": {"port": 10443}}, "routes": {"clients": route}}, "gw.example.test:443"),
+            ({**host, "settings": {"advertise.client": "edge.example.test:444"}}, "edge.example.test:444"),
+            ({**host, "settings": {"advertise": {"client": "edge.example.test:444"}}}, "edge.example.test:444"),
         ]
-        for values, client, link_port in cases:
+        for values, client in cases:
             with self.subTest(values):
                 config = self.node_config(values)
-                self.assertEqual([config["advertise"]["client"], config["clients"].get("link_port")], [client, link_port])
+                self.assertEqual(config["advertise"]["client"], client)
                 self.assertEqual(config["advertise"]["worker"], "eu-0.eu.default.svc.cluster.local:10086")
 
     def test_worker_address_is_advertised(self) -> None:

@@ -315,6 +315,8 @@ tests:
         values: 0x20 10+10x19
       - series: pontoon_function_failed_calls{job="pontoon", tenant="acme", function="llm", function_id="1", model="qwen", cause="no worker"}
         values: _x20 10+10x19
+      - series: pontoon_findings{job="pontoon", kind="no_worker", function_id="1", model="qwen"}
+        values: _x20 1x19
     alert_rule_test:
       - alertname: PontoonCallsKeepFailing
         eval_time: 5m
@@ -326,11 +328,9 @@ tests:
               summary: "Calls to model qwen of function llm of tenant acme keep failing: no worker."
               runbook: docs/alerts.md#pontooncallskeepfailing
 
-  - name: on current nodes, failing calls page only with a finding for their function or model
+  - name: failing calls page only with a finding for their function or model
     interval: 15s
     input_series:
-      - series: pontoon_build_info{job="pontoon", version="0.8.0"}
-        values: 1x20
       - series: pontoon_function_calls_total{job="pontoon", function="llm", function_id="1", status="worker_error"}
         values: 0+20x20
       - series: pontoon_model_calls_total{job="pontoon", function="llm", function_id="1", model="small", status="worker_error"}
@@ -341,19 +341,13 @@ tests:
         values: 1x20
       - series: pontoon_findings{job="pontoon", kind="failed_calls", function_id="1", model="large"}
         values: _x10 1x10
-      - series: pontoon_build_info{job="pontoon-old", version="0.7.0"}
-        values: 1x20
-      - series: pontoon_function_calls_total{job="pontoon-old", function="asr", function_id="2", status="worker_error"}
-        values: 0+20x20
     promql_expr_test:
       - expr: group by (function, model) (ALERTS{alertname="PontoonCallsKeepFailing"})
         eval_time: 2m
-        exp_samples:
-          - { labels: '{function="asr"}', value: 1 }
+        exp_samples: []
       - expr: group by (function, model) (ALERTS{alertname="PontoonCallsKeepFailing"})
         eval_time: 4m
         exp_samples:
-          - { labels: '{function="asr"}', value: 1 }
           - { labels: '{function="llm"}', value: 1 }
           - { labels: '{function="llm", model="large"}', value: 1 }
 

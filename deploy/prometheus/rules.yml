@@ -65,8 +65,8 @@ groups:
           summary: More than 90 % of the calls to function {{ $labels.function }} of tenant {{ $labels.tenant }} fail.
           runbook: docs/alerts.md#pontoonfunctionfails
 
-      # The first half is the fast one, and the second is for rare calls. It also needs a finding, unless all nodes are of 0.7.0 or
-      # older. The finding of a model counts for its function too.
+      # The first half is the fast one, and the second is for rare calls. It also needs a finding. The finding of a
+      # model counts for its function too.
       - alert: PontoonCallsKeepFailing
         expr: |
           (
@@ -85,8 +85,6 @@ groups:
             and on (job, function_id, model) (
               pontoon_findings{kind=~"failed_calls|no_worker"}
                 or max by (job, function_id) (pontoon_findings{kind=~"failed_calls|no_worker"})
-                or max by (job, function_id, model) ({__name__=~"pontoon_function_calls_total|pontoon_model_calls_total"})
-                  unless on (job) pontoon_build_info{version!~"0\\.[0-7]\\..*"}
             )
         labels:
           severity: page

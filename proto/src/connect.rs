@@ -45,10 +45,6 @@ pub enum WorkerProtocol {
     Http1AndGrpc,
 }
 
-/// Its name up to 0.6.0.
-#[doc(hidden)]
-pub use WorkerProtocol as Speaks;
-
 impl WorkerProtocol {
     /// The value of the CONNECT's `X-Worker-Protocol` header.
     pub fn label(self) -> &'static str {

@@ -88,10 +88,6 @@ pub enum MalformedKey {
     Checksum,
 }
 
-/// Its name up to 0.6.0.
-#[doc(hidden)]
-pub use MalformedKey as Garbage;
-
 /// Whether a byte is in [`ALPHABET`]. This runs for each byte of each call's key.
 fn occurs(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_')

@@ -131,7 +131,7 @@ pub struct Presented {
     pub ticket: Ticket,
     /// The CONNECT's request id.
     pub id: RequestId,
-    /// The worker, if the sidecar names it; older sidecars don't.
+    /// The worker, if the CONNECT names it.
     pub worker: Option<WorkerId>,
 }
 

@@ -48,7 +48,7 @@ settings: {}
 
 # How long a node that stops still takes new clients, until load balancers have noticed.
 drainNoticeSeconds: 10
-# How long its calls may take to finish after that. Images up to 0.3.0 need 30.
+# How long its calls may take to finish after that.
 drainDeadlineSeconds: 300
 
 # `service` is merged into the Service, as `pod` is below. For example:

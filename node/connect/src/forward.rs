@@ -180,13 +180,13 @@ impl Call<'_> {
         status: StatusCode,
         headers: &HeaderMap,
     ) {
-        if let Some(served) = headers.get(REQUEST_ID) {
-            self.session.served(self.client, sent, served);
-        } else if let Some(sent) =
-            sent.filter(|_| has_error(status, headers, Fault::SessionNotFound))
-        {
+        match (sent, headers.get(REQUEST_ID)) {
+            (None, Some(served)) => self.session.served(self.client, served),
             // A worker's own "not found" has the session's id.
-            self.session.check_loss(self.client, sent).await;
+            (Some(sent), None) if has_error(status, headers, Fault::SessionNotFound) => {
+                self.session.check_loss(self.client, sent).await;
+            }
+            _ => {}
         }
         if let Some(sent) = sent.filter(|id| status.is_success() && self.deletes(*id)) {
             self.session.deleted(sent);

@@ -1,5 +1,4 @@
-//! Fetches all pages of the admin API's lists, such as tenants, keys and sessions. Nodes up to 0.2.0 return everything in the
-//! first response.
+//! Fetches all pages of the admin API's lists, such as tenants, keys and sessions.
 
 use super::client::Client;
 use pontoon_proto::admin as pb;

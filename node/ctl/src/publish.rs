@@ -256,7 +256,6 @@ fn instructions(published: &Published, ca_file: Option<&Path>, attach: Option<St
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::worker_token;
     use std::process::Command;
 
     #[test]
@@ -274,7 +273,7 @@ mod tests {
                 }),
                 ..Default::default()
             },
-            url: worker_token::assumed_access("[2001:db8::1]:10443").url,
+            url: "https://[2001:db8::1]:10443".to_owned(),
             worker_token: None,
             api_key: Some("key".to_owned()),
         };

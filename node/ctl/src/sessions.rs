@@ -58,12 +58,7 @@ pub(super) async fn run(verb: SessionVerb) -> CommandResult {
                 ..Default::default()
             };
             let mut client = client::connect(&api).await?;
-            let name = request.name.clone();
-            let mut reply = into_reply(&api, pages::sessions(&mut client, request).await)?;
-            // Nodes up to 0.2.0 ignore the name.
-            reply
-                .sessions
-                .retain(|session| name.is_empty() || session.name == name);
+            let reply = into_reply(&api, pages::sessions(&mut client, request).await)?;
             if reply.truncated {
                 note(&format!(
                     "there are more sessions than --limit {limit}: the list is incomplete"
@@ -91,7 +86,6 @@ async fn end(options: EndSessions) -> CommandResult {
     let api = &options.api;
     let dry_run = options.dry_run;
     let mut client = client::connect_for_write(api).await?;
-    let is_by_id = options.id.is_some();
     let request = pb::EndSessionRequest {
         request_id: options.id.unwrap_or_default(),
         key_id: super::names::key(api, &mut client, options.key.unwrap_or_default()).await?,
@@ -99,17 +93,11 @@ async fn end(options: EndSessions) -> CommandResult {
         subject: options.subject.unwrap_or_default(),
         dry_run,
     };
-    let reply = into_reply(api, client.end_session(request).await).map_err(|mut failure| {
-        // Those releases ignore the other fields.
-        if !is_by_id && failure.text.starts_with("request_id") {
-            failure.text = "--key and --subject need a node later than 0.3.0: upgrade it, or give the ids of sessions".to_owned();
-        }
-        failure
-    })?;
+    let reply = into_reply(api, client.end_session(request).await)?;
     if !reply.unheard.is_empty() {
         let nodes = reply.unheard.join(", ");
         note(&format!(
-            "warning: these nodes did not respond or run 0.3.0 or earlier, so calls there may continue: {nodes}"
+            "warning: these nodes did not respond, so calls there may continue: {nodes}"
         ));
     }
     if !reply.unconfirmed_regions.is_empty() {

@@ -110,7 +110,7 @@ fn cell(record: &Value, column: &str) -> String {
             (None, Some(0)) if column.starts_with("limit.") => "none".into(),
             _ => number.to_string(),
         },
-        // An unset limit is absent, or 0 in older builds.
+        // An unset limit may be absent.
         _ if column.starts_with("limit.") => "none".into(),
         _ => "-".into(),
     }

@@ -136,7 +136,7 @@ impl PublicEndpoints {
             .as_ref()
             .or(of_first)
             .cloned()
-            .unwrap_or_else(|| assumed_access(&first.client));
+            .unwrap_or_default();
         let host = access
             .url
             .parse::<http::Uri>()
@@ -294,16 +294,6 @@ async fn nodes(
     }
     nodes.sort_by_key(|node| (node.region != region, !node.reachable));
     Ok(nodes)
-}
-
-/// Nodes up to 0.3.0 don't report whether a client address has TLS, so its port decides.
-pub(super) fn assumed_access(address: &str) -> pb::ClientAccess {
-    let has_tls = matches!(address.rsplit_once(':'), Some((_, "443" | "10443")));
-    pb::ClientAccess {
-        url: format!("{}://{address}", if has_tls { "https" } else { "http" }),
-        needs_cluster_ca: has_tls,
-        ..Default::default()
-    }
 }
 
 #[cfg(test)]

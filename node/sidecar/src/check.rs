@@ -367,15 +367,7 @@ impl Check<'_> {
         let probed = probed.map_err(|error| {
             FailedStep::new("transfer", error, "the tunnel worked a moment ago: retry")
         })?;
-        let Some(stream) = probed.stream else {
-            self.report(
-                "skipped",
-                "transfer",
-                "nodes up to 0.2.0 don't support this test",
-            );
-            return Ok(());
-        };
-        let cause = match transfer(stream).await {
+        let cause = match transfer(probed.stream).await {
             Ok(text) => {
                 self.report("ok", "transfer", text);
                 return Ok(());
@@ -383,8 +375,8 @@ impl Check<'_> {
             Err(cause) => cause,
         };
         let small = self.probe_with_small_segments(address).await;
-        if let Some(stream) = small.and_then(|probed| probed.stream)
-            && transfer(stream).await.is_ok()
+        if let Some(probed) = small
+            && transfer(probed.stream).await.is_ok()
         {
             return Err(FailedStep::new(
                 "transfer",

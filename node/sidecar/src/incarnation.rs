@@ -115,8 +115,6 @@ pub(super) struct State {
     /// Sessions whose tunnels are being closed; cancelled when that is done.
     pub(super) ending: BTreeMap<RequestId, CancellationToken>,
     handovers: Handovers,
-    /// The worker has passed its health check at least once.
-    pub(super) has_served: bool,
     /// Tickets of the tunnels that are open or being dialed. A node that gets no tunnel in time repeats its request
     /// through another node, and this set deduplicates those requests.
     pub(super) tickets: BTreeSet<String>,
@@ -185,7 +183,6 @@ impl WorkerIncarnation {
         let state = State {
             succession,
             identity: worker.identity.clone(),
-            has_served: status.serving,
             ..State::default()
         };
         Self {
@@ -326,8 +323,6 @@ impl WorkerIncarnation {
                 ))
             });
             state.slots.inherit(sessions, fence(last_binding_index));
-            // The worker may be unhealthy now, but it has served the predecessor.
-            state.has_served |= state.slots.len() > 0;
         }
         state.succession = Succession::Unspecified;
         true
@@ -428,10 +423,6 @@ impl WorkerIncarnation {
         let mut state = self.lock();
         if state.ended || self.status.borrow().dead.is_some() {
             return Err("the worker is dead");
-        }
-        // Nodes up to 0.2.0 bind waiting sessions before they receive the worker's health.
-        if !state.has_served {
-            return Err("the worker has not passed its health check yet");
         }
         if self.settings.recycle && state.first.is_some_and(|first| first != id) {
             return Err("its process has served another session");

@@ -559,7 +559,6 @@ async fn watch_worker(
                 if let Some(cause) = incarnation.follow_processes(&probe.found().identity) {
                     return (IncarnationEnd::Stopped, cause);
                 }
-                incarnation.lock().has_served |= serving;
                 let changed = incarnation.status.send_if_modified(|status| {
                     std::mem::replace(&mut status.serving, serving) != serving
                 });

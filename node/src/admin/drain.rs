@@ -70,14 +70,10 @@ impl Context {
         let catalog = self.catalog();
         let others = catalog.nodes().filter(|node| node.at.node != except);
         let mut members = others.filter(|node| node.status == NodeStatus::Member);
-        members.any(|node| match self.state_of(node.at.node) {
-            Some(state) => state.ready,
-            // Older builds report no state.
-            None => self.peers.rtt(node.at.node).is_some(),
-        })
+        members.any(|node| self.state_of(node.at.node).is_some_and(|state| state.ready))
     }
 
-    /// The state of a node. `None` if it is unreachable, or reports none.
+    /// The state of a node. `None` if it is unreachable.
     pub(super) fn state_of(&self, node: NodeId) -> Option<NodeState> {
         if node == self.peers.at().node {
             Some((self.switch.state)())

@@ -186,7 +186,7 @@ impl Known {
                 let visits = self.visits.iter();
                 let present = visits.filter(|(_, visit)| visit.left_ms.is_none());
                 let present = match present.count() {
-                    // The client's node runs an older build, or does not respond.
+                    // The client's node does not respond.
                     0 => "a client".to_owned(),
                     1 => "one client connection".to_owned(),
                     count => format!("{count} client connections"),

@@ -17,8 +17,7 @@ const SEED_WAIT: Duration = Duration::from_secs(2);
 
 /// One node's replica of a region's directory.
 struct Replica {
-    /// `None` from older builds.
-    applied: Option<u64>,
+    applied: u64,
     has_quorum: bool,
 }
 
@@ -90,14 +89,14 @@ impl Context {
         let replica_at = |node| async move {
             let (reply, _) = self.peers.hello(node, SEED_WAIT).await.ok()?;
             Some(Replica {
-                applied: reply.says_regions.then(|| of(&reply.regions_applied)),
+                applied: of(&reply.regions_applied),
                 has_quorum: reply
                     .state
                     .is_some_and(|state| state.connected_groups.contains(&number)),
             })
         };
         let own = Replica {
-            applied: Some(of(&peer::regions_applied(&self.cluster))),
+            applied: of(&peer::regions_applied(&self.cluster)),
             has_quorum: false,
         };
         let replicas = self.with_other_nodes(own, replica_at).await.into_iter();
@@ -116,12 +115,11 @@ impl Context {
                 seed.name
             )));
         };
-        let Some(has) = at_seed.applied else {
-            return Ok(Vec::new());
-        };
-        let ahead = replicas.iter().filter_map(|(replica, name)| {
-            Some((replica.applied.filter(|applied| *applied > has)?, name))
-        });
+        let has = at_seed.applied;
+        let applied = replicas
+            .iter()
+            .map(|(replica, name)| (replica.applied, name));
+        let ahead = applied.filter(|(applied, _)| *applied > has);
         if let Some((most, name)) = ahead.clone().max().filter(|_| has == 0) {
             return Err(Status::failed_precondition(format!(
                 "node {} has no data of region {}, and {name} has it up to entry {most}: name a seed that has data",

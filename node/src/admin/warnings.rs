@@ -223,10 +223,8 @@ fn too_few_regions(catalog: &Catalog) -> Option<pb::Warning> {
 fn disagreements(states: &[(&str, NodeState)]) -> Vec<pb::Warning> {
     let of_key = |key: &str| {
         let mut by_value: BTreeMap<Option<&String>, Vec<&str>> = BTreeMap::new();
-        // Releases up to 0.3.0 report no settings.
         for (name, state) in states
             .iter()
-            .filter(|(_, state)| !state.settings.is_empty())
             .filter(|(_, state)| AGREED_SETTINGS.contains(&key) || state.settings.contains_key(key))
         {
             by_value

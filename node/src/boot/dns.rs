@@ -67,19 +67,13 @@ fn observer(parts: &Parts, draining: Draining) -> dns::Observe {
     })
 }
 
-/// A node's state according to its last ping response. An older build reports none, and is ready while it responds.
+/// A node's state according to its last ping response.
 pub(super) fn report(peers: &Peers, node: NodeId) -> Option<Report> {
-    match peers.state(node) {
-        Some(state) => Some(Report {
-            ready: state.ready,
-            serves_dns: state.settings.contains_key(DNS_ZONE),
-            location: (state.location).and_then(|set| Location::new(set.latitude, set.longitude)),
-        }),
-        None => peers.rtt(node).map(|_| Report {
-            ready: true,
-            ..Report::default()
-        }),
-    }
+    peers.state(node).map(|state| Report {
+        ready: state.ready,
+        serves_dns: state.settings.contains_key(DNS_ZONE),
+        location: (state.location).and_then(|set| Location::new(set.latitude, set.longitude)),
+    })
 }
 
 fn member(node: &Node) -> Member {

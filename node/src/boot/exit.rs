@@ -75,12 +75,10 @@ pub(super) async fn drain_for_restart(parts: &Parts) {
         return drain_before_exit(parts).await;
     }
     drain.mark_stopping();
-    // 0.1.0 reports no state.
     let stays = |node| {
-        peers.answers(node)
-            && peers
-                .state(node)
-                .is_none_or(|state| state.ready && !state.stopping)
+        peers
+            .state(node)
+            .is_some_and(|state| state.ready && !state.stopping)
     };
     let has_successor = || peers.known().into_iter().any(stays);
     let notice = has_successor().then(|| parts.config.drain_notice());

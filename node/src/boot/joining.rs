@@ -245,7 +245,6 @@ async fn store_cluster_id(identity: &Arc<Identity>, received: &[u8]) -> Result<(
             let learnt = blocking(identity, move |identity| identity.set_cluster(id)).await;
             learnt.map_err(|error| Error::Start(error.to_string()))
         }
-        // Older builds send no id.
         _ => Ok(()),
     }
 }

@@ -76,7 +76,7 @@ pub struct WorkerFacts {
     pub name: String,
     pub host: String,
     pub unreachable: bool,
-    /// `None` before stored format 7.
+    /// `None` until a node has reported one.
     pub round_trip: Option<Duration>,
     pub resumed_tunnels: u64,
     /// The observations of all nodes.

@@ -31,11 +31,11 @@ pub struct Cluster {
     /// Whether automatic membership changes are enabled.
     #[prost(bool, tag = "5")]
     pub autopilot: bool,
-    /// The newest entry format that all nodes support; `format` rises to it within seconds. 0 from releases up to 0.2.0.
+    /// The newest entry format that all nodes support; `format` rises to it within seconds.
     #[prost(uint32, tag = "6")]
     pub format_supported: u32,
-    /// The catalog incarnation: a random id that is assigned when the cluster is bootstrapped. A restored cluster has a different
-    /// one, even with the same `id`. Empty before format 7.
+    /// The catalog incarnation: a random id that is assigned when the cluster is bootstrapped. A restored cluster has a different one,
+    /// even with the same `id`.
     #[prost(string, tag = "7")]
     pub incarnation: ::prost::alloc::string::String,
     /// The conditions that currently need attention.
@@ -50,7 +50,7 @@ pub struct Cluster {
     /// How clients reach the cluster by its own name, `cluster.host`. Unset if it has none.
     #[prost(message, optional, tag = "11")]
     pub access: ::core::option::Option<ClientAccess>,
-    /// Conditions that no longer need attention, but are easily forgotten. Empty from releases up to 0.6.0.
+    /// Conditions that no longer need attention, but are easily forgotten.
     #[prost(message, repeated, tag = "12")]
     pub notes: ::prost::alloc::vec::Vec<Warning>,
 }
@@ -104,13 +104,13 @@ pub struct Warning {
     /// It makes the cluster unhealthy.
     #[prost(bool, tag = "4")]
     pub is_problem: bool,
-    /// Its kind, such as `failed_calls`. Empty from releases up to 0.5.0.
+    /// Its kind, such as `failed_calls`.
     #[prost(string, tag = "5")]
     pub kind: ::prost::alloc::string::String,
     /// The name of the affected node, worker or function; `A/B` for the link from node A to node B.
     #[prost(string, tag = "6")]
     pub subject: ::prost::alloc::string::String,
-    /// The id of the function, if it is about a function's or a model's calls. Empty from releases up to 0.7.0.
+    /// The id of the function, if it is about a function's or a model's calls.
     #[prost(string, tag = "7")]
     pub function_id: ::prost::alloc::string::String,
     /// The name of that model; empty for the function itself.
@@ -189,7 +189,7 @@ pub struct RemoveRegionRequest {
     /// Validate the request, but change nothing.
     #[prost(bool, tag = "2")]
     pub dry_run: bool,
-    /// Reject the request if workers of the region are serving. CLIs up to 0.4.0 don't set this.
+    /// Reject the request if workers of the region are serving.
     #[prost(bool, tag = "3")]
     pub careful: bool,
 }
@@ -360,7 +360,7 @@ pub struct Node {
     /// The members that it has not reached for several seconds, on any path.
     #[prost(string, repeated, tag = "28")]
     pub cannot_reach: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Its trouble is a disk that has failed or hangs. Unset from releases up to 0.6.0.
+    /// Its trouble is a disk that has failed or hangs.
     #[prost(bool, tag = "29")]
     pub has_lost_disk: bool,
     /// While it drains or stops: the users who have calls in flight, at most 20. Each is a subject, or else a key's id.
@@ -492,8 +492,7 @@ pub struct Group {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// The number of voters that the group should have if all nodes run. 0 if no node can vote in it, or if the
-    /// responding node runs 0.7.0 or an earlier release.
+    /// The number of voters that the group should have if all nodes run. 0 if no node can vote in it.
     #[prost(uint32, tag = "19")]
     pub desired_voter_count: u32,
 }
@@ -576,7 +575,7 @@ pub struct Worker {
     /// The slots that are taken by sessions or by stateless calls in flight.
     #[prost(uint32, tag = "7")]
     pub slots_used: u32,
-    /// ready, spare (a ready worker with `--spare-after`), ejected, draining (with reasons), unreachable (up to 0.2.0: detached), lost
+    /// ready, spare (a ready worker with `--spare-after`), ejected, draining (with reasons), unreachable, lost
     #[prost(string, tag = "8")]
     pub state: ::prost::alloc::string::String,
     /// The names of the nodes at which its sidecar has a control stream.
@@ -585,10 +584,10 @@ pub struct Worker {
     /// The name of its function.
     #[prost(string, tag = "10")]
     pub function: ::prost::alloc::string::String,
-    /// The worker key that it attached with; empty before format 7.
+    /// The worker key that it attached with.
     #[prost(string, tag = "11")]
     pub key_id: ::prost::alloc::string::String,
-    /// The round trip between its sidecar and a node, in milliseconds; unset before format 7.
+    /// The round trip between its sidecar and a node, in milliseconds.
     #[prost(double, optional, tag = "12")]
     pub round_trip_ms: ::core::option::Option<f64>,
     /// The number of tunnels that its sidecar has resumed since its start.
@@ -597,13 +596,13 @@ pub struct Worker {
     /// Why its calls fail or stall, as any node reports it; empty if none does.
     #[prost(string, tag = "14")]
     pub problem: ::prost::alloc::string::String,
-    /// The host name of its sidecar's machine. Empty before format 8, and for sidecars up to 0.3.0.
+    /// The host name of its sidecar's machine.
     #[prost(string, tag = "15")]
     pub host: ::prost::alloc::string::String,
-    /// The IP address from which its sidecar has last connected to a node; behind a proxy, that of the proxy. Empty before format 8.
+    /// The IP address from which its sidecar has last connected to a node; behind a proxy, that of the proxy.
     #[prost(string, tag = "16")]
     pub source_address: ::prost::alloc::string::String,
-    /// The version of its sidecar. Empty before format 8.
+    /// The version of its sidecar.
     #[prost(string, tag = "17")]
     pub sidecar_version: ::prost::alloc::string::String,
     /// The models that it lists, if its version has `models`.
@@ -715,7 +714,7 @@ pub struct ListSessionsRequest {
     /// Maximum number of sessions, up to 10,000; 0 is 1,000.
     #[prost(uint32, tag = "2")]
     pub limit: u32,
-    /// Only sessions with this name. Releases up to 0.2.0 ignore it.
+    /// Only sessions with this name.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
     /// The `next_page_token` of the previous response.
@@ -869,7 +868,7 @@ pub struct Happening {
     #[prost(string, tag = "6")]
     pub text: ::prost::alloc::string::String,
 }
-/// Exactly one of `request_id`, `key_id`, and `tenant` with `subject`. Releases up to 0.3.0 need a session's `request_id`.
+/// Exactly one of `request_id`, `key_id`, and `tenant` with `subject`.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EndSessionRequest {
     /// A session, or a stateless call in flight.
@@ -931,7 +930,7 @@ pub struct EndSessionReply {
     /// The number of all calls that match.
     #[prost(uint64, tag = "6")]
     pub call_count: u64,
-    /// Nodes that did not respond, or run 0.3.0 or earlier. Calls at these nodes may continue.
+    /// Nodes that did not respond. Calls at these nodes may continue.
     #[prost(string, repeated, tag = "7")]
     pub unheard: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Regions in which the end of a matching session is not confirmed, or that have no quorum.
@@ -1133,7 +1132,6 @@ pub struct SetTrustRequest {
     /// Validate the request, but change nothing.
     #[prost(bool, tag = "6")]
     pub dry_run: bool,
-    /// Releases up to 0.2.0 ignore the following fields: send them only if GetCluster reports format 7 or later.
     /// Replaces the restrictions; unset keeps them.
     #[prost(message, optional, tag = "7")]
     pub restrictions: ::core::option::Option<TrustRestrictions>,
@@ -1188,11 +1186,11 @@ pub struct CreateKeyRequest {
     /// Calls with this client key that name no session share one session at a time, per function and version.
     #[prost(bool, tag = "7")]
     pub one_session: bool,
-    /// This client key may mint session tokens. Needs format 7.
+    /// This client key may mint session tokens.
     #[prost(bool, tag = "8")]
     pub may_mint: bool,
-    /// Limits this client key, and the tokens that it mints, to these methods and paths, such as `POST /v1/chat/*`. Needs format 8.
-    /// The rule `inference` allows the routes of a guest, on versions with the API openai. It needs format 10.
+    /// Limits this client key, and the tokens that it mints, to these methods and paths, such as `POST /v1/chat/*`. The rule `inference`
+    /// allows the routes of a guest, on versions with the API openai.
     #[prost(string, repeated, tag = "9")]
     pub allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -1470,7 +1468,7 @@ pub struct CreateVersionRequest {
     /// Its settings; unset for the defaults.
     #[prost(message, optional, tag = "3")]
     pub policy: ::core::option::Option<VersionPolicy>,
-    /// Its name: optional, and unique within the function. Needs format 7.
+    /// Its name: optional, and unique within the function.
     #[prost(string, tag = "4")]
     pub name: ::prost::alloc::string::String,
 }
@@ -1510,16 +1508,13 @@ pub struct VersionPolicy {
     /// free slot. `header:NAME` selects the header; empty: `header:x-pontoon-affinity`.
     #[prost(string, tag = "10")]
     pub affinity: ::prost::alloc::string::String,
-    /// Only the caller that opened a session may resume or end it. Releases up to 0.2.0 ignore this field: send it only if
-    /// GetCluster reports format 7 or later.
+    /// Only the caller that opened a session may resume or end it.
     #[prost(bool, tag = "11")]
     pub private: bool,
-    /// How long an unreachable worker keeps its sessions and streams, in milliseconds, 5,000 to 3,600,000; unset: 9,000. Needs
-    /// format 7, like `private`.
+    /// How long an unreachable worker keeps its sessions and streams, in milliseconds, 5,000 to 3,600,000; unset: 9,000.
     #[prost(uint64, optional, tag = "12")]
     pub grace_ms: ::core::option::Option<u64>,
-    /// `openai`: requests under /v1/ are routed by their `model`. Implies `stateless`. Needs format 7, like the fields
-    /// below.
+    /// `openai`: requests under /v1/ are routed by their `model`. Implies `stateless`.
     #[prost(string, tag = "13")]
     pub api: ::prost::alloc::string::String,
     /// The header in which workers issue session ids of their own, such as `mcp-session-id`. `protect_ms` and `window_ms` then
@@ -1532,7 +1527,7 @@ pub struct VersionPolicy {
     /// `spread` (default): new sessions and calls go to the least busy worker. `pack`: to the busiest one with a free slot.
     #[prost(string, tag = "16")]
     pub placement: ::prost::alloc::string::String,
-    /// The maximum number of slots that one key, JWT subject or token subject holds; 0: no limit. Needs format 8, like the fields below.
+    /// The maximum number of slots that one key, JWT subject or token subject holds; 0: no limit.
     #[prost(uint32, tag = "17")]
     pub per_user: u32,
     /// For stateless versions: a call that fails before its response has begun is tried once more, on another worker. It may run twice.
@@ -1542,10 +1537,9 @@ pub struct VersionPolicy {
     #[prost(bool, optional, tag = "19")]
     pub eject: ::core::option::Option<bool>,
     /// With api `openai`: calls go to a worker that lists their model. `auto` alone allows all models, and other names only those.
-    /// Needs format 8.
     #[prost(string, repeated, tag = "20")]
     pub models: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// How long a call may wait while its workers are busy, in milliseconds; unset: `wait_ms`. Needs format 9.
+    /// How long a call may wait while its workers are busy, in milliseconds; unset: `wait_ms`.
     #[prost(uint64, optional, tag = "21")]
     pub queue_ms: ::core::option::Option<u64>,
 }
@@ -1629,7 +1623,7 @@ pub struct UpdateVersionRequest {
     /// Whether failing workers are ejected.
     #[prost(bool, optional, tag = "11")]
     pub eject: ::core::option::Option<bool>,
-    /// As in VersionPolicy. Releases up to 0.4.0 ignore this field and those below.
+    /// As in VersionPolicy.
     #[prost(uint64, optional, tag = "12")]
     pub protect_ms: ::core::option::Option<u64>,
     /// As in VersionPolicy.
@@ -1818,7 +1812,7 @@ pub struct ImportCatalogPart {
     /// Remove the regions that this cluster lacks from the versions that name them. A version with none left is imported inactive.
     #[prost(bool, tag = "4")]
     pub drop_unknown_regions: bool,
-    /// In any part: the next chunk of a backup's ACME records. Needs format 9.
+    /// In any part: the next chunk of a backup's ACME records.
     #[prost(bytes = "vec", tag = "5")]
     pub certificates: ::prost::alloc::vec::Vec<u8>,
 }

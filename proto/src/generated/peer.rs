@@ -269,7 +269,7 @@ pub struct BeatRequest {
     /// The sender is about to leave: it does not want to lead.
     #[prost(bool, tag = "4")]
     pub leaving: bool,
-    /// The sender's longest round trip to a voter that responds, in milliseconds. 0 from a learner, and from releases up to 0.7.0.
+    /// The sender's longest round trip to a voter that responds, in milliseconds. 0 from a learner.
     #[prost(uint32, tag = "5")]
     pub farthest_ms: u32,
 }
@@ -289,16 +289,16 @@ pub struct BeatReply {
     /// never hear of it otherwise: it gets no entries any more.
     #[prost(bool, tag = "4")]
     pub no_vote: bool,
-    /// How many voters may fail now without losing the quorum, by who beats; older builds do not say.
+    /// How many voters may fail now without losing the quorum, by who beats.
     #[prost(sint32, optional, tag = "5")]
     pub failure_tolerance: ::core::option::Option<i32>,
-    /// The index of the leader's last applied entry; 0 from releases up to 0.2.0.
+    /// The index of the leader's last applied entry.
     #[prost(uint64, tag = "6")]
     pub applied: u64,
-    /// An entry that the leader has applied. Releases up to 0.5.0 send none of the following fields.
+    /// An entry that the leader has applied.
     #[prost(uint64, optional, tag = "7")]
     pub checked_index: ::core::option::Option<u64>,
-    /// The leader's running checksum after that entry; absent before format 10.
+    /// The leader's running checksum after that entry.
     #[prost(fixed32, optional, tag = "8")]
     pub checksum: ::core::option::Option<u32>,
     /// No entry after this one was committed when the heartbeat arrived.
@@ -366,10 +366,10 @@ pub struct PingRequest {
     /// Identifies the sender, its cluster and the group.
     #[prost(message, optional, tag = "1")]
     pub envelope: ::core::option::Option<Envelope>,
-    /// The progress of the sender's data directory; unset from older builds.
+    /// The progress of the sender's data directory.
     #[prost(message, optional, tag = "2")]
     pub age: ::core::option::Option<FolderAge>,
-    /// The sender's own address, for a callee whose catalog is empty. Releases up to 0.2.0 send neither this nor the next.
+    /// The sender's own address, for a callee whose catalog is empty.
     #[prost(message, optional, tag = "3")]
     pub sender: ::core::option::Option<NodePlace>,
     /// The callee's record in the sender's catalog.
@@ -391,7 +391,7 @@ pub struct NodeRecord {
     /// Counts the node's data directories, from 1.
     #[prost(uint32, tag = "2")]
     pub life: u32,
-    /// The catalog incarnation, 16 bytes; unset before stored format 7.
+    /// The catalog incarnation, 16 bytes.
     #[prost(bytes = "bytes", tag = "3")]
     pub incarnation: ::prost::bytes::Bytes,
     /// The time at which that incarnation was recorded, in milliseconds since 1970.
@@ -441,13 +441,13 @@ pub struct PingReply {
     /// The random id of its data directory, 16 bytes.
     #[prost(bytes = "bytes", tag = "6")]
     pub folder: ::prost::bytes::Bytes,
-    /// Its readiness and load; unset from older builds.
+    /// Its readiness and load.
     #[prost(message, optional, tag = "7")]
     pub state: ::core::option::Option<NodeState>,
     /// How far its replica of each region's group has applied, by the region's number.
     #[prost(btree_map = "uint32, uint64", tag = "8")]
     pub regions_applied: ::prost::alloc::collections::BTreeMap<u32, u64>,
-    /// Whether `regions_applied` is set; false from older builds.
+    /// Always true. 0.8.0 ignores `regions_applied` without it.
     #[prost(bool, tag = "9")]
     pub says_regions: bool,
     /// The last progress that it saw of the caller's data directory under an earlier process.
@@ -456,8 +456,7 @@ pub struct PingReply {
     /// Its calls without sessions.
     #[prost(message, repeated, tag = "11")]
     pub calls: ::prost::alloc::vec::Vec<CallCount>,
-    /// The generations that its catalog has gone through, the present one last. Older builds don't say, nor does a replica that
-    /// has not caught up.
+    /// The generations that its catalog has gone through, the present one last. Empty if its replica has not caught up.
     #[prost(uint64, repeated, tag = "12")]
     pub catalog_generations: ::prost::alloc::vec::Vec<u64>,
     /// Who leads the catalog, as far as it knows: a new node has to reach that one before it knows all nodes.
@@ -469,14 +468,13 @@ pub struct PingReply {
     /// The workers that fail or stall there, or elsewhere; at most 1,000.
     #[prost(message, repeated, tag = "15")]
     pub workers: ::prost::alloc::vec::Vec<WorkerReport>,
-    /// The round trips in microseconds to those of the request's `unreached` nodes to which the callee can carry a detour. Empty
-    /// from releases up to 0.4.0.
+    /// The round trips in microseconds to those of the request's `unreached` nodes to which the callee can carry a detour.
     #[prost(btree_map = "uint64, uint64", tag = "16")]
     pub round_trips_us: ::prost::alloc::collections::BTreeMap<u64, u64>,
-    /// The request's padding, which tests the way back. Empty from releases up to 0.5.0.
+    /// The request's padding, which tests the way back.
     #[prost(bytes = "bytes", tag = "17")]
     pub padding: ::prost::bytes::Bytes,
-    /// The latest workers that may have left without a drain, and have no successor; at most 32. Empty from releases up to 0.6.0.
+    /// The latest workers that may have left without a drain, and have no successor; at most 32.
     #[prost(message, repeated, tag = "18")]
     pub departures: ::prost::alloc::vec::Vec<Departure>,
 }
@@ -553,13 +551,13 @@ pub struct WorkerReport {
     /// It responds with 401 to calls that have no `authorization` of their client.
     #[prost(bool, tag = "12")]
     pub unauthorized: bool,
-    /// The number of stalled calls in flight, once calls have waited for 45 s without output. Unset from releases up to 0.6.0.
+    /// The number of stalled calls in flight, once calls have waited for 45 s without output.
     #[prost(uint32, optional, tag = "13")]
     pub stalled_in_flight: ::core::option::Option<u32>,
-    /// The number of those that have ended, if the last one did within ten minutes. 0 from releases up to 0.6.0.
+    /// The number of those that have ended, if the last one did within ten minutes.
     #[prost(uint32, tag = "14")]
     pub stalled_ended: u32,
-    /// As in the last pong of its sidecar, if that is attached to the node. Unset from releases up to 0.7.0.
+    /// As in the last pong of its sidecar, if that is attached to the node.
     #[prost(uint64, optional, tag = "15")]
     pub unresponsive_ms: ::core::option::Option<u64>,
 }
@@ -606,7 +604,7 @@ pub struct RecentCalls {
     /// The last failure was over a minute ago, and a call has succeeded since.
     #[prost(bool, tag = "7")]
     pub has_recovered: bool,
-    /// The number of failures that may be their client's fault. This and the next fields are unset from releases up to 0.6.0.
+    /// The number of failures that may be their client's fault.
     #[prost(uint64, tag = "8")]
     pub doubtful: u64,
     /// The time since the last success, in milliseconds.
@@ -618,7 +616,7 @@ pub struct RecentCalls {
     /// Three calls have failed over a minute without a success at any node, and it has not recovered since.
     #[prost(bool, tag = "11")]
     pub has_streak: bool,
-    /// Whose calls have failed. Unset from releases up to 0.7.0.
+    /// Whose calls have failed.
     #[prost(message, optional, tag = "12")]
     pub attribution: ::core::option::Option<Attribution>,
     /// The failures that were cancelled after a stall, at a worker that has produced output since.
@@ -790,7 +788,7 @@ pub struct NodeState {
     /// Conditions that need attention, although the node works.
     #[prost(message, repeated, tag = "15")]
     pub warnings: ::prost::alloc::vec::Vec<Warning>,
-    /// The settings in which all nodes should agree, as TOML values by dotted key. Empty from releases up to 0.3.0.
+    /// The settings in which all nodes should agree, as TOML values by dotted key.
     #[prost(btree_map = "string, string", tag = "16")]
     pub settings: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
@@ -799,7 +797,7 @@ pub struct NodeState {
     /// It has received SIGTERM, although it may be ready.
     #[prost(bool, tag = "17")]
     pub stopping: bool,
-    /// The nodes that it has not reached for several seconds, on any path. Releases up to 0.4.0 send neither this nor the following fields.
+    /// The nodes that it has not reached for several seconds, on any path.
     #[prost(uint64, repeated, tag = "18")]
     pub unreachable: ::prost::alloc::vec::Vec<u64>,
     /// The groups in which it has a quorum: 0 is the catalog, and others are region numbers.
@@ -812,10 +810,10 @@ pub struct NodeState {
     /// The hosts that it orders certificates for. `*.DOMAIN` stands for the functions' hosts.
     #[prost(string, repeated, tag = "21")]
     pub acme_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// `trouble` is a disk that has failed or hangs. Unset from releases up to 0.6.0.
+    /// `trouble` is a disk that has failed or hangs.
     #[prost(bool, tag = "22")]
     pub has_lost_disk: bool,
-    /// Its `dns_service.location`. Releases up to 0.7.0 send neither this nor the following fields.
+    /// Its `dns_service.location`.
     #[prost(message, optional, tag = "23")]
     pub location: ::core::option::Option<Location>,
     /// Its DNS server uses a city database.
@@ -899,7 +897,7 @@ pub struct Warning {
     /// It makes the cluster unhealthy.
     #[prost(bool, tag = "3")]
     pub is_problem: bool,
-    /// As in the admin API. Empty from releases up to 0.5.0.
+    /// As in the admin API.
     #[prost(string, tag = "4")]
     pub kind: ::prost::alloc::string::String,
     /// Empty if it is the node itself.
@@ -944,11 +942,11 @@ pub struct ClosesRequest {
     /// Also return the ended sessions that had this name.
     #[prost(string, tag = "5")]
     pub session_name: ::prost::alloc::string::String,
-    /// Return only control streams. Releases up to 0.3.0 ignore it.
+    /// Return only control streams.
     #[prost(bool, tag = "6")]
     pub without_tunnels: bool,
 }
-/// The matching entries of the callee's history, newest first. Older builds send only `closed`.
+/// The matching entries of the callee's history, newest first.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClosesReply {
     /// Closed tunnels and control streams.
@@ -988,7 +986,7 @@ pub struct Closed {
     /// The time since it closed, in milliseconds.
     #[prost(uint64, tag = "7")]
     pub ago_ms: u64,
-    /// Of a control stream: the worker's name. This and the following fields are empty from releases up to 0.3.0.
+    /// Of a control stream: the worker's name.
     #[prost(string, tag = "8")]
     pub name: ::prost::alloc::string::String,
     /// Of a control stream: the host name of the sidecar's machine.
@@ -1017,7 +1015,7 @@ pub struct TrafficReply {
     /// In the order of the request.
     #[prost(message, repeated, tag = "2")]
     pub functions: ::prost::alloc::vec::Vec<TrafficHistory>,
-    /// The node's last 20 failed calls, newest first. Empty from releases up to 0.7.0.
+    /// The node's last 20 failed calls, newest first.
     #[prost(message, repeated, tag = "3")]
     pub failed_calls: ::prost::alloc::vec::Vec<FailedCall>,
 }
@@ -1178,7 +1176,7 @@ pub struct EndCallsRequest {
     /// Only list them.
     #[prost(bool, tag = "6")]
     pub dry_run: bool,
-    /// The id of a worker, 16 bytes. It selects no call at releases up to 0.7.0.
+    /// The id of a worker, 16 bytes.
     #[prost(bytes = "bytes", tag = "7")]
     pub worker: ::prost::bytes::Bytes,
 }
@@ -1316,7 +1314,7 @@ pub struct AdmitReply {
     /// Why not, and what to do; empty when it is admitted.
     #[prost(string, tag = "3")]
     pub refused: ::prost::alloc::string::String,
-    /// The cluster's id, which can't be derived from a later join token; older builds do not say.
+    /// The cluster's id, which can't be derived from a later join token.
     #[prost(bytes = "bytes", tag = "4")]
     pub cluster: ::prost::bytes::Bytes,
 }
@@ -1355,7 +1353,7 @@ pub struct PassRequest {
     /// The worker whose sidecar shall get the message, 16 bytes.
     #[prost(bytes = "bytes", tag = "2")]
     pub worker: ::prost::bytes::Bytes,
-    /// An encoded `pontoon.worker.v1.NodeMessage`. From format 12 on, an empty one asks the node to propose the worker's attach
+    /// An encoded `pontoon.worker.v1.NodeMessage`. An empty one asks the node to propose the worker's attach
     /// again. The outcome is then OUTCOME_PASSED if it has the control stream with a valid key.
     #[prost(bytes = "bytes", tag = "3")]
     pub message: ::prost::bytes::Bytes,
@@ -1602,7 +1600,7 @@ pub enum Pace {
     Lan = 1,
     /// Voters up to 250 ms apart.
     Wan = 2,
-    /// Voters up to 400 ms apart. Releases up to 0.7.0 read it as PACE_WAN.
+    /// Voters up to 400 ms apart.
     Far = 3,
 }
 impl Pace {

@@ -101,16 +101,16 @@ pub struct Hello {
     /// The worker's name, for display.
     #[prost(string, tag = "6")]
     pub name: ::prost::alloc::string::String,
-    /// The sidecar's software version, for display.
+    /// The sidecar's version. Nodes reject one that is too old.
     #[prost(string, tag = "7")]
     pub build: ::prost::alloc::string::String,
     /// The number of idle links that each node keeps ready.
     #[prost(uint32, tag = "20")]
     pub idle_links: u32,
-    /// Keep one for each slot instead, at most 8. Releases up to 0.3.0 ignore it.
+    /// Keep one for each slot instead, at most 8.
     #[prost(bool, tag = "21")]
     pub idle_links_by_slots: bool,
-    /// Whether this sidecar can serve a version without sessions: no build before 0.2.0 can, and none with --recycle.
+    /// Whether this sidecar can serve a version without sessions.
     #[prost(bool, tag = "10")]
     pub stateless: bool,
     /// The worker fails its health check: it gets no work until `health` reports otherwise.
@@ -120,7 +120,7 @@ pub struct Hello {
     /// incarnation rejects the id, because the sidecar's fences are log indexes of that cluster.
     #[prost(bytes = "bytes", tag = "13")]
     pub incarnation: ::prost::bytes::Bytes,
-    /// Tells this sidecar from others under the same worker id, and is higher for a later one; 0 up to 0.2.0.
+    /// Tells this sidecar from others under the same worker id, and is higher for a later one.
     #[prost(fixed64, tag = "14")]
     pub instance: u64,
     /// The number of this control stream, rising with each hello of the instance. At a node it replaces a stream of the same
@@ -145,16 +145,16 @@ pub struct Hello {
     /// Set for a spare worker: how long a stateless call waits for other workers first, in milliseconds.
     #[prost(uint64, optional, tag = "23")]
     pub spare_after_ms: ::core::option::Option<u64>,
-    /// The newest generation of the home region's directory that the sidecar knows; 0 from releases up to 0.5.0.
+    /// The newest generation of the home region's directory that the sidecar knows.
     #[prost(uint64, tag = "24")]
     pub fence_generation: u64,
     /// The highest binding index of that generation that it knows. It rejects older bindings of that slot.
     #[prost(uint64, tag = "25")]
     pub fence_index: u64,
-    /// The sidecar has --recycle, and sets `Draining.is_used`. Releases up to 0.5.0 only unset `stateless`.
+    /// The sidecar has --recycle, and sets `Draining.is_used`.
     #[prost(bool, tag = "26")]
     pub recycles: bool,
-    /// The address of its server on that machine, as in --worker; empty from releases up to 0.5.0.
+    /// The address of its server on that machine, as in --worker.
     #[prost(string, tag = "27")]
     pub server: ::prost::alloc::string::String,
 }
@@ -309,16 +309,16 @@ pub mod node_message {
         /// Ends sessions that no client can know.
         #[prost(message, tag = "9")]
         Forget(super::Forget),
-        /// The same as `open_tunnel`, where no quorum of the home group can say whether the session lives: the sidecar does.
-        /// It dials only if the slot carries the session by this very binding, and no node to which it is attached has such a
-        /// quorum; else it says `dial_failed`. An older sidecar says nothing.
+        /// The same as `open_tunnel`, where no quorum of the home group can say whether the session lives: the sidecar does. It dials only
+        /// if the slot carries the session by this very binding, and no node to which it is attached has such a quorum; else it says
+        /// `dial_failed`.
         #[prost(message, tag = "10")]
         OpenWithoutQuorum(super::OpenTunnel),
         /// Move the tunnel whose secret is `ticket` to a new link, by `urls`. The sidecar responds with `dial_failed` only if it has
         /// no such tunnel.
         #[prost(message, tag = "11")]
         ResumeTunnel(super::OpenTunnel),
-        /// A node has skipped the worker in a lookup of models. Releases up to 0.7.0 ignore it.
+        /// A node has skipped the worker in a lookup of models.
         #[prost(message, tag = "12")]
         ReadModels(super::ReadModels),
     }
@@ -360,10 +360,10 @@ pub struct Welcome {
     /// The generation of the home region's group; a lower one is refused for good.
     #[prost(uint64, tag = "10")]
     pub generation: u64,
-    /// The catalog incarnation, 16 bytes; empty before stored format 7.
+    /// The catalog incarnation, 16 bytes.
     #[prost(bytes = "bytes", tag = "11")]
     pub incarnation: ::prost::bytes::Bytes,
-    /// How long the worker keeps its sessions while it is unreachable, in milliseconds; 0 before stored format 7.
+    /// How long the worker keeps its sessions while it is unreachable, in milliseconds.
     #[prost(uint64, tag = "12")]
     pub grace_ms: u64,
     /// The directory knows the worker's process, so a successor of this sidecar can take over.
@@ -418,7 +418,7 @@ pub struct Ping {
     /// The pong repeats it.
     #[prost(uint64, tag = "1")]
     pub nonce: u64,
-    /// For some seconds no quorum of the worker's home group has confirmed a word of this node. Older builds never say so.
+    /// For some seconds no quorum of the worker's home group has confirmed a word of this node.
     #[prost(bool, tag = "2")]
     pub no_quorum: bool,
     /// As in Welcome, for streams that were opened before the cluster had one.
@@ -427,7 +427,7 @@ pub struct Ping {
     /// As in Welcome.
     #[prost(uint64, tag = "4")]
     pub grace_ms: u64,
-    /// The measured round trip of this stream, in microseconds; 0 up to 0.2.0.
+    /// The measured round trip of this stream, in microseconds.
     #[prost(uint64, tag = "5")]
     pub round_trip_us: u64,
     /// The worker's sessions that have a client connection. Set once the directory shows a drain with `keeps_sessions`.
@@ -439,7 +439,7 @@ pub struct Ping {
     /// Set while any node reports a stall of the worker.
     #[prost(message, optional, tag = "8")]
     pub stall: ::core::option::Option<Stall>,
-    /// All nodes report stalls and output. Releases up to 0.3.0 don't.
+    /// Always true. Sidecars up to 0.8.0 ignore stalls without it.
     #[prost(bool, tag = "9")]
     pub all_report_stalls: bool,
     /// Set while the worker's version has no other ready worker in any region.
@@ -510,7 +510,6 @@ pub struct OpenTunnel {
     #[prost(uint32, tag = "13")]
     pub credits: u32,
     /// With `credits`: the node accepts them as a lease. On an idle link: the tunnel is for stateless calls under this lease.
-    /// Releases up to 0.2.0 neither send nor read it, nor any field below.
     #[prost(message, optional, tag = "14")]
     pub lease: ::core::option::Option<LeaseRequest>,
     /// The secret with which the tunnel is resumed, in the form of a ticket. With it, the sidecar dials a link (K-CON-8).
@@ -583,7 +582,7 @@ pub struct Demand {
     /// Calls in flight that began under earlier credit streams of this lease. Each holds its credit until it ends.
     #[prost(uint32, tag = "7")]
     pub carried: u32,
-    /// The worker's current number of slots; 0 up to 0.2.0.
+    /// The worker's current number of slots.
     #[prost(uint32, tag = "9")]
     pub slots: u32,
     /// A hash of the model of the last call that has begun since the previous report, if that call has one.
@@ -662,7 +661,7 @@ pub struct Refused {
     /// With REASON_UNAVAILABLE: another sidecar serves the worker's process. Retry with SUCCESSION_SEEKING until it exits.
     #[prost(bool, tag = "4")]
     pub standby: bool,
-    /// In the response to `pontoon sidecar --check`: the key's version has no sessions. Unset from releases up to 0.7.0.
+    /// In the response to `pontoon sidecar --check`: the key's version has no sessions.
     #[prost(bool, tag = "5")]
     pub stateless: bool,
 }

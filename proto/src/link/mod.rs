@@ -12,9 +12,6 @@ mod tests;
 mod tunnel;
 
 pub use frame::{Decoder, Frame, Item, Resume, RoundTrip};
-/// Its name up to 0.6.0.
-#[doc(hidden)]
-pub use liveness::LivenessStatus as Verdict;
 pub use liveness::{Liveness, LivenessStatus};
 pub use tunnel::{Tunnel, WINDOW_INITIAL, WINDOW_MAX};
 

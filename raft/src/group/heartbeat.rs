@@ -37,9 +37,9 @@ pub(crate) struct HeartbeatResponse {
     pub(crate) tolerance: Option<i32>,
     /// The index of the leader's last applied entry.
     pub(crate) applied: u64,
-    /// The leader's running checksum. Releases up to 0.5.0 send none.
+    /// The leader's running checksum.
     pub(crate) checkpoint: Option<Checkpoint>,
-    /// No entry after this one was committed when the heartbeat arrived. Releases up to 0.5.0 send none.
+    /// No entry after this one was committed when the heartbeat arrived.
     pub(crate) read_index: Option<u64>,
 }
 

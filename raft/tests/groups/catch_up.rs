@@ -49,7 +49,6 @@ async fn follower_catches_up_after_its_stream_ended_without_a_response() {
     }
 }
 
-/// Releases 0.1.0 and 0.2.0 can send such a request.
 #[tokio::test(start_paused = true)]
 async fn follower_rejects_entries_after_a_gap_and_keeps_running() {
     World::play(async |world| {

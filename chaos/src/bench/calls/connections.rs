@@ -2,7 +2,7 @@
 //! makes one call and closes, in a loop.
 
 use super::load::{self, Caller, Endpoint, WARM};
-use super::systems::{BASELINE, Route, System};
+use super::systems::{Route, System};
 use super::{Options, in_turns};
 use crate::bench::numbers::median;
 use crate::bench::report::Goal;
@@ -109,51 +109,8 @@ pub(super) fn goals(rows: &[Connections]) -> Vec<Goal> {
             // The extra 0.1 allows for ticks, and for each `Leave` that no `Open` followed within 5 ms.
             let what = format!("log entries per session, concurrency {at_once}");
             goals.push(Goal::at_most("open", what, row.entries, 1.1));
-            goals.extend(find(BASELINE).map(|baseline| against_baseline(row, baseline)));
         }
         goals.extend(find("pontoon, stateless").map(|row| rate(row, "without", 0.4)));
     }
     goals
-}
-
-/// The goal against a baseline of 0.2.0, which dials a link for each session: CPU time for one client, the rate for several.
-fn against_baseline(ours: &Connections, baseline: &Connections) -> Goal {
-    let what = |what| format!("{what} / baseline, concurrency {}", ours.at_once);
-    match ours.at_once {
-        1 => {
-            let ratio = ours.cpu_us / baseline.cpu_us;
-            Goal::at_most("open", what("CPU per session"), ratio, 0.85)
-        }
-        _ => {
-            let ratio = ours.per_second / baseline.per_second;
-            Goal::at_least("connections", what("sessions/s"), ratio, 1.1)
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn baseline_is_compared_at_the_same_concurrency() {
-        let row = |system, at_once, per_second, cpu_us| Connections {
-            system,
-            at_once,
-            per_second,
-            cpu_us,
-            entries: 1.0,
-        };
-        let goals = goals(&[
-            row("direct", 1, 1000.0, 0.0),
-            row("pontoon", 1, 300.0, 750.0),
-            row(BASELINE, 1, 200.0, 1000.0),
-            row("direct", 8, 2000.0, 0.0),
-            row("pontoon", 8, 500.0, 100.0),
-            row(BASELINE, 8, 500.0, 900.0),
-        ]);
-        let compared = goals.iter().filter(|goal| goal.what.contains(BASELINE));
-        let seen: Vec<_> = compared.map(|goal| (goal.value, goal.met)).collect();
-        assert_eq!(seen, [(0.75, true), (1.0, false)]);
-    }
 }

@@ -121,19 +121,10 @@ worker = {{ .workerAddress | default (printf "%s:10086" $address) | quote }}
 peer = "{{ $address }}:10085"
 admin = "{{ $address }}:10080"
 ops = "{{ $address }}:10083"
-{{- /* Images up to 0.6.0 would put the pod's port into links. If `settings` has another address, the chart's port is wrong too. */}}
-{{- if and .cluster.host (not (include "pontoon.settings" .settings | contains "\"--set=advertise.client=")) }}
-
-[clients]
-link_port = {{ $clientPort }}
-{{- end }}
 
 [limits]
 drain_notice_ms = {{ mul .drainNoticeSeconds 1000 }}
-{{- /* 30 s is the default, and images up to 0.3.0 reject the key. */}}
-{{- if ne (int .drainDeadlineSeconds) 30 }}
 drain_deadline_ms = {{ mul .drainDeadlineSeconds 1000 }}
-{{- end }}
 
 [tls]
 ca_file = "/etc/pontoon/tls/ca.crt"

@@ -74,11 +74,7 @@ impl Session {
             .await
             .ok_or("timed out")??;
         expect_found(&response)?;
-        // At nodes up to 0.5.0, a token for a name gets a new session instead.
-        if let Some(found) = self
-            .found(&response, by.clone())
-            .filter(|found| found.id == id)
-        {
+        if let Some(found) = self.found(&response, by.clone()) {
             self.step(Event::Resumed(found));
         } else {
             self.step(Event::NotFound(id, by));

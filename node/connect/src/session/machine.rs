@@ -43,11 +43,8 @@ pub(super) enum Event {
     StillOpening,
     /// The result of an open; `None` if the function has no sessions.
     Opened(Result<Option<Found>, Failure>),
-    /// A call for the session `sent` has run in another one.
-    Served {
-        sent: Option<RequestId>,
-        served: Found,
-    },
+    /// A call without a session has run in this one.
+    Served(Found),
     Resumed(Found),
     /// A resume with this credential has not found the session.
     NotFound(RequestId, HeaderValue),
@@ -155,12 +152,7 @@ impl Machine {
                 State::Exiting
             }
             (_, Event::Exit) => State::Exiting,
-            (State::Stateless, Event::Served { served, .. }) => open(served, now, actions),
-            // At nodes up to 0.5.0, a token for a name overrides the id, and gets a new session.
-            (State::Open(found, at), Event::Served { sent, served }) if sent == Some(found.id) => {
-                self.lose(found.id, now - at, actions);
-                open(served, now, actions)
-            }
+            (State::Stateless, Event::Served(found)) => open(found, now, actions),
             (State::Open(found, _), Event::Resumed(resumed)) if resumed.id == found.id => {
                 let is_shared = found.is_shared || resumed.is_shared;
                 State::Open(
@@ -267,7 +259,7 @@ fn end(found: &Found) -> Option<Action> {
 #[cfg(test)]
 mod tests {
     use super::Action::{Admit, Announce, End, Lose, Open, OpenAgain};
-    use super::Event::{Call, Cancelled, Deleted, Exit, LossReported, NotFound, Opened, Served};
+    use super::Event::{Call, Cancelled, Deleted, Exit, LossReported, NotFound, Opened};
     use super::*;
 
     const KEY: HeaderValue = HeaderValue::from_static("key");
@@ -339,17 +331,9 @@ mod tests {
                 &[Announce(id(2)), Admit(3, Ok(Some(id(2))))],
             ),
             (Call(4, Some(id(1))), &[lost(4)]),
-            (
-                Served {
-                    sent: Some(id(2)),
-                    served: found(3, true),
-                },
-                &[Lose(id(2), Duration::from_secs(2)), Announce(id(3))],
-            ),
-            (Call(5, Some(id(2))), &[lost(5)]),
-            (NotFound(id(3), KEY), &[Lose(id(3), Duration::from_secs(2))]),
-            (LossReported(id(3)), &[]),
-            (Call(6, None), &[Open]),
+            (NotFound(id(2), KEY), &[Lose(id(2), Duration::from_secs(3))]),
+            (LossReported(id(2)), &[]),
+            (Call(5, None), &[Open]),
         ]);
     }
 

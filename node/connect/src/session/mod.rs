@@ -140,27 +140,17 @@ impl Session {
         }
     }
 
-    /// A call for the session `sent` has a response with this request id. If that has replaced its session, the call has run, so
-    /// the connection's next one reports the loss.
-    pub(crate) fn served(
-        self: &Arc<Self>,
-        client: &Client,
-        sent: Option<RequestId>,
-        served: &HeaderValue,
-    ) {
-        let Some(id) = session_of(served).filter(|id| Some(*id) != sent) else {
+    /// A call without a session has a response with this request id.
+    pub(crate) fn served(self: &Arc<Self>, client: &Client, served: &HeaderValue) {
+        let Some(id) = session_of(served) else {
             return;
         };
-        let is_shared = sent.is_some() || self.identity.session_name.is_some();
-        self.step(Event::Served {
-            sent,
-            served: Found {
-                id,
-                is_shared,
-                by: self.credential(),
-            },
-        });
-        *client.used.lock() = sent.or(Some(id));
+        self.step(Event::Served(Found {
+            id,
+            is_shared: self.identity.session_name.is_some(),
+            by: self.credential(),
+        }));
+        *client.used.lock() = Some(id);
     }
 
     /// A call has received an error that may mean the loss of its session. If so, that error reports it.

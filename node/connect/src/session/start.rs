@@ -81,7 +81,7 @@ impl Session {
             ),
             403 => (
                 Code::Permission,
-                "use a credential that may call this function; at nodes of 0.4.0, a key with --allow needs `POST /`",
+                "use a credential that may call this function",
             ),
             503 => (Code::NotNow, "retry later"),
             _ => (

@@ -1,6 +1,6 @@
 //! The problems of disks, and of the replicas that have failed (O-WRN-11).
 
-use super::{ClusterView, Finding, Impact, Kind, older};
+use super::{ClusterView, Finding, Impact, Kind};
 use pontoon_proto::admin as pb;
 
 const REPAIR_DISK: &str = "free space on that disk or repair it, and keep the data directory";
@@ -84,7 +84,7 @@ impl ClusterView {
 }
 
 pub(super) fn has_lost_disk(node: &pb::Node) -> bool {
-    node.reachable && (node.has_lost_disk || older::is_disk_trouble(&node.trouble))
+    node.reachable && node.has_lost_disk
 }
 
 /// Removes the parts of a chain of errors that are a library's type names, values or source lines. The node's log has them.

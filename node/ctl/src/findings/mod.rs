@@ -7,7 +7,6 @@ mod disks;
 mod headline;
 mod kind;
 mod nodes;
-mod older;
 #[cfg(test)]
 mod tests;
 
@@ -89,10 +88,8 @@ impl Finding {
     }
 
     fn reported(warning: &pb::Warning, is_problem: bool) -> Self {
-        let (kind, subject) = match warning.kind.as_str() {
-            "" => older::kind_and_subject(&warning.what),
-            name => (Kind::named(name), warning.subject.clone()),
-        };
+        let kind = Kind::named(&warning.kind);
+        let subject = warning.subject.clone();
         let impact = match kind {
             _ if warning.is_problem => Some(Impact::ExpiredCertificate),
             Kind::NoWorker => Some(Impact::NoWorker),

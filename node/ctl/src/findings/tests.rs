@@ -228,11 +228,12 @@ fn members(names: &[&str]) -> ClusterView {
     seen
 }
 
-/// A warning as a node of 0.5.0 sends it.
-fn old_warning(what: &str) -> pb::Warning {
+fn warning(kind: Kind, subject: &str) -> pb::Warning {
     pb::Warning {
-        what: what.to_owned(),
-        affects_calls: what.starts_with("function"),
+        what: format!("{} {subject}", kind.name()),
+        affects_calls: subject == "f",
+        kind: kind.into(),
+        subject: subject.to_owned(),
         ..pb::Warning::default()
     }
 }
@@ -240,8 +241,9 @@ fn old_warning(what: &str) -> pb::Warning {
 /// Proves O-WRN-3d.
 #[test]
 fn o_wrn_3_last_intermediate_cannot_be_stopped() {
+    let detour = |from, to| warning(Kind::Detour, &format!("{from}/{to}"));
     let mut seen = members(&["a", "b", "c"]);
-    seen.cluster.warnings = vec![old_warning("node a reaches b only through c: timeout")];
+    seen.cluster.warnings = vec![detour("a", "b")];
     assert_eq!(
         whats(&seen, Some("c")),
         ["node a would not reach b without c"]
@@ -249,9 +251,7 @@ fn o_wrn_3_last_intermediate_cannot_be_stopped() {
     assert_eq!(whats(&seen, Some("a")), [""; 0]);
     seen.nodes.push(node("d", true, "member"));
     assert_eq!(whats(&seen, Some("c")), [""; 0]);
-    seen.cluster
-        .warnings
-        .push(old_warning("node b reaches d only through c: timeout"));
+    seen.cluster.warnings.push(detour("b", "d"));
     assert_eq!(whats(&seen, Some("c")).len(), 2);
 }
 
@@ -262,13 +262,12 @@ fn o_wrn_3_full_disk_comes_first_and_its_only_copy_is_kept() {
     seen.cluster.answered_by = "a".to_owned();
     seen.nodes[0].trouble =
         "it can no longer write to its data directory: No space left".to_owned();
+    seen.nodes[0].has_lost_disk = true;
     seen.groups = vec![pb::Group {
         failed: "cannot write".to_owned(),
         ..group(1, -1)
     }];
-    seen.cluster.warnings = vec![old_warning(
-        "function f has failed calls: 0 calls wait, 9 failed in 5 min",
-    )];
+    seen.cluster.warnings = vec![warning(Kind::FailedCalls, "f")];
     let findings = seen.findings(None);
     let kinds = Vec::from_iter(findings.iter().map(|one| (one.kind.name(), &*one.subject)));
     assert_eq!(kinds, [("storage", "a"), ("failed_calls", "f")]);
@@ -328,11 +327,7 @@ fn o_wrn_11_disk_hides_only_the_lost_quorum_that_it_causes() {
 fn o_wrn_3_headline_is_bad_only_while_calls_fail() {
     type Change = fn(&mut ClusterView);
     fn warn(seen: &mut ClusterView, kind: Kind) {
-        seen.cluster.warnings.push(pb::Warning {
-            kind: kind.into(),
-            subject: "f".to_owned(),
-            ..old_warning("function")
-        });
+        seen.cluster.warnings.push(warning(kind, "f"));
     }
     let cases: [(Change, &str, &str); 12] = [
         (
@@ -363,7 +358,7 @@ fn o_wrn_3_headline_is_bad_only_while_calls_fail() {
             |seen| {
                 seen.cluster.warnings.push(pb::Warning {
                     is_problem: true,
-                    ..old_warning("expired")
+                    ..warning(Kind::Expiry, "certificate")
                 })
             },
             "bad",

@@ -33,16 +33,7 @@ pub(super) struct Client {
 enum Failure {
     /// No connection was made.
     Dial(String),
-    /// It is of a release without that request.
-    Older,
     Other(String),
-}
-
-/// The result of a check.
-pub(super) enum Checked {
-    Reply(pb::CheckJoinReply),
-    /// The cluster responds, but is of an older release.
-    Unsupported,
 }
 
 impl Client {
@@ -72,7 +63,11 @@ impl Client {
     }
 
     /// Asks all nodes about `name`, and has them dial `peer` unless that is empty. One node that can connect is enough.
-    pub(super) async fn check(&self, name: &str, peer: &str) -> Result<Checked, CommandError> {
+    pub(super) async fn check(
+        &self,
+        name: &str,
+        peer: &str,
+    ) -> Result<pb::CheckJoinReply, CommandError> {
         let request = pb::CheckJoinRequest {
             envelope: Some(self.envelope.clone()),
             name: name.to_owned(),
@@ -91,9 +86,8 @@ impl Client {
         while let Some((node, result)) = pending.next().await {
             has_connected |= !matches!(result, Err(Failure::Dial(_)));
             match result {
-                Ok(reply) if reply.dial_error.is_empty() => return Ok(Checked::Reply(reply)),
-                Ok(reply) => checked = Some(Checked::Reply(reply)),
-                Err(Failure::Older) => _ = checked.get_or_insert(Checked::Unsupported),
+                Ok(reply) if reply.dial_error.is_empty() => return Ok(reply),
+                Ok(reply) => checked = Some(reply),
                 Err(Failure::Dial(why) | Failure::Other(why)) => {
                     causes += &format!(
                         "\n  {}",
@@ -132,10 +126,7 @@ impl Client {
             .await;
         reply
             .map(tonic::Response::into_inner)
-            .map_err(|status| match status.code() {
-                tonic::Code::Unimplemented => Failure::Older,
-                _ => Failure::Other(status.message().to_owned()),
-            })
+            .map_err(|status| Failure::Other(status.message().to_owned()))
     }
 }
 

@@ -3,7 +3,7 @@
 //! It writes nothing until the cluster has confirmed that the node can join, so a failed command can be repeated.
 
 use super::block::Files;
-use super::check_join::{Checked, Client};
+use super::check_join::Client;
 use super::files::{self, NewFiles};
 use super::named_file::NamedFile;
 use super::options::{Options, SYSTEM_DIRECTORY, data_directory};
@@ -176,14 +176,17 @@ async fn require_never_admitted(
     name: &str,
     directory: &Path,
 ) -> Result<(), CommandError> {
-    let why = match client.check(name, "").await? {
-        Checked::Reply(reply) if !reply.was_admitted => return Ok(()),
-        Checked::Reply(reply) if reply.is_running => "which is a running member of the cluster: no further step is needed".to_owned(),
-        Checked::Reply(_) => format!(
+    let reply = client.check(name, "").await?;
+    if !reply.was_admitted {
+        return Ok(());
+    }
+    let why = if reply.is_running {
+        "which is a running member of the cluster: no further step is needed".to_owned()
+    } else {
+        format!(
             "which the cluster has admitted: start it, unless you have removed it. To replace it, {}",
             clearing(directory, &data_directory(directory))
-        ),
-        Checked::Unsupported => "and the cluster's release can't confirm that it was never admitted: start that node, or upgrade the cluster".to_owned(),
+        )
     };
     Err(usage(format!(
         "nothing was changed, because {} already has the node {name}, {why}",
@@ -196,14 +199,9 @@ async fn require_can_join(client: &Client, config: &Raw) -> Result<(), CommandEr
     let listen = config.listen.peer;
     let peer = config.advertise.peer.clone().unwrap_or(listen.to_string());
     let listener = TcpListener::bind(listen);
-    let checked = client
+    let reply = client
         .check(&config.name, if listener.is_ok() { &peer } else { "" })
         .await?;
-    let has_dialed = matches!(checked, Checked::Reply(_));
-    let reply = match checked {
-        Checked::Reply(reply) => reply,
-        Checked::Unsupported => Default::default(),
-    };
     if reply.is_running {
         return Err(usage(format!(
             "nothing was changed, because the block's node, {}, is already running: print a new block for each server",
@@ -224,10 +222,9 @@ async fn require_can_join(client: &Client, config: &Raw) -> Result<(), CommandEr
         );
         return Err(CommandError::new(Code::Unreachable, text));
     }
-    if has_dialed
-        && clock::within(ACCEPT_TIMEOUT, listener.accept())
-            .await
-            .is_none()
+    if clock::within(ACCEPT_TIMEOUT, listener.accept())
+        .await
+        .is_none()
     {
         return Err(usage(format!(
             "nothing was changed, because {peer} leads to another machine: print a block with this machine's address"

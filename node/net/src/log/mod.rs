@@ -6,7 +6,6 @@
 mod consensus;
 mod deferred;
 mod fields;
-mod moved;
 mod output;
 mod recent;
 mod repeat_filter;
@@ -47,7 +46,7 @@ pub enum LogFormat {
 ///
 /// When the filter does not parse; the text says which part.
 pub fn start(filter: &str, format: LogFormat) -> Result<(), String> {
-    let filter = EnvFilter::try_new(moved::with_moved(filter)).map_err(|error| {
+    let filter = EnvFilter::try_new(filter).map_err(|error| {
         format!("log.filter: {error}; write a level (info) or target=level pairs (info,h2=warn)")
     })?;
     let lines = fmt::layer()

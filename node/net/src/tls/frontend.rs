@@ -28,7 +28,7 @@ use tokio::sync::mpsc;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::{StartHandshake, TlsStream};
 
-/// Sidecars offer this beside their real protocol (K-CON-12). It is never negotiated, so older nodes and proxies ignore it.
+/// Sidecars offer this beside their real protocol (K-CON-12). It is never negotiated, so proxies ignore it.
 pub(super) const SIDECAR: &[u8] = b"pontoon-sidecar";
 
 /// The only protocol that a CA offers when it validates a host (RFC 8737 4).

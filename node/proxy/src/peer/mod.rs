@@ -56,7 +56,6 @@ use pontoon_net::log::RepeatFilter;
 use pontoon_net::tls::Tls;
 use pontoon_proto::cluster::JoinTokens;
 use pontoon_proto::grpc::code_name;
-use pontoon_proto::grpc::strip_code;
 use pontoon_proto::id::{GroupId, NodeBoot, NodeId};
 use pontoon_proto::peer as pb;
 use pontoon_raft::group::Group;
@@ -252,8 +251,8 @@ impl Peers {
         node == self.at().node || self.rtt(node).is_some()
     }
 
-    /// The number of voters that a group can lose and keep its quorum; -1 if it has no quorum. If the leader runs an older
-    /// build that doesn't report this, it is computed from the voters that respond to this node.
+    /// The number of voters that a group can lose and keep its quorum; -1 if it has no quorum. Without a recent report from
+    /// the leader, it is computed from the voters that respond to this node.
     pub fn failure_tolerance<M: Machine>(&self, group: &Group<M>) -> i32 {
         match group.failure_tolerance() {
             Some(said) => said,
@@ -275,7 +274,7 @@ impl Peers {
         &self.0.usage
     }
 
-    /// A node's state from its last ping response; `None` if it is unresponsive, or its build doesn't report one.
+    /// A node's state from its last ping response; `None` if it is unresponsive.
     pub fn state(&self, node: NodeId) -> Option<pb::NodeState> {
         self.0.pings.state(node)
     }
@@ -505,11 +504,7 @@ impl Peers {
         });
         let answered = opened.map(|opened| match opened {
             Ok(frames) => frames.boxed(),
-            // An older build rejects this kind of request as an invalid argument.
-            Err(error)
-                if error.unsent
-                    || strip_code(&error.cause, tonic::Code::InvalidArgument).is_some() =>
-            {
+            Err(error) if error.unsent => {
                 let refused = pb::RelayAnswer {
                     refused: error.cause,
                     ..pb::RelayAnswer::default()

@@ -31,8 +31,7 @@ pub(super) fn raft_client(channel: Channel) -> RaftClient {
         .max_encoding_message_size(MESSAGE_MAX)
 }
 
-/// The requests on one connection. Each is sent as a separate RPC until the stream is open, and to older builds, which don't
-/// support the stream.
+/// The requests on one connection. Each is sent as a separate RPC until the stream is open.
 #[derive(Debug, Default)]
 pub struct Multiplexer(OnceLock<Arc<OnceLock<RequestStream>>>, HomeRuntime);
 

@@ -128,8 +128,7 @@ pub(super) fn start(
 /// A minimal fake of the Raft service.
 #[derive(Clone, Copy)]
 struct Fake {
-    /// If true, reads one request from each multiplexed stream and closes it. If false, rejects such streams, like older
-    /// builds.
+    /// If true, reads one request from each multiplexed stream and closes it. If false, rejects such streams.
     streams: bool,
 }
 

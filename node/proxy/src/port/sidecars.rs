@@ -68,7 +68,7 @@ pub struct Sidecars {
     pub(crate) stateless_attached: Notify,
 }
 
-/// A control stream as its sidecar numbers it. Both are 0 up to 0.2.0.
+/// A control stream as its sidecar numbers it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StreamId {
     pub(crate) instance: u64,

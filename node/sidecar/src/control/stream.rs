@@ -419,7 +419,7 @@ impl<K: StreamEvents> Stream<'_, K> {
         {
             self.reported.models.clone_from(&now.models);
         }
-        // Before format 10, only a drain keeps a second session from a recycled worker.
+        // A used worker with `--recycle` reports a drain too, which the flag tells from a stop.
         let drain = if now.draining || now.is_used {
             Message::Draining(Draining {
                 keeps_sessions: now.keeps_sessions,

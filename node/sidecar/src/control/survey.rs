@@ -18,7 +18,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout, timeout_at};
-use tonic::Code;
 
 /// The timeout of one request with its dial: ten round trips of 400 ms, which suffice for a WebSocket. The first report is then in
 /// time for a node's withdrawal.
@@ -118,21 +117,13 @@ async fn ask(incarnation: &WorkerIncarnation, address: &str) -> Option<bool> {
     let channel = grpc::channel(stream, &transport.authority(address), |endpoint| endpoint)
         .await
         .ok()?;
-    let (has_quorum, is_other_region) = match QuorumClient::new(channel)
+    let reply = QuorumClient::new(channel)
         .get_quorum(GetQuorumRequest {})
-        .await
-    {
-        Ok(reply) => (
-            reply.get_ref().has_quorum,
-            reply.get_ref().region != settings.region,
-        ),
-        // An older node reports nothing, so DNS must behave as it did with that release.
-        Err(status) if status.code() == Code::Unimplemented => (true, true),
-        Err(_) => return None,
-    };
+        .await;
+    let reply = reply.ok()?.into_inner();
     incarnation
         .counters
         .has_reached_other_region
-        .fetch_or(is_other_region, Ordering::Relaxed);
-    Some(has_quorum)
+        .fetch_or(reply.region != settings.region, Ordering::Relaxed);
+    Some(reply.has_quorum)
 }

@@ -6,7 +6,7 @@
 use super::{ConnectError, ConnectOptions, Framing, Step, TIMED_OUT, Transport};
 use pontoon_net::clock;
 use pontoon_net::tls::Stream;
-use pontoon_proto::connect::{PROBED, Refusal, printable};
+use pontoon_proto::connect::{PROBED, printable};
 use std::io;
 use std::pin::pin;
 use std::time::Duration;
@@ -31,8 +31,8 @@ const RESPONSE_MAX: usize = 4096;
 /// A successful probe.
 pub(crate) struct Probed {
     pub(crate) framing: Framing,
-    /// The connection, for the transfer of `PROBE_TRANSFER`; `None` for nodes up to 0.2.0, which don't support it.
-    pub(crate) stream: Option<Stream>,
+    /// The connection, for the transfer of `PROBE_TRANSFER`.
+    pub(crate) stream: Stream,
 }
 
 impl Transport {
@@ -93,11 +93,11 @@ impl Transport {
         match (self.is_https(address), self.trust_for(address)) {
             (true, _) => {
                 "the ingress must forward WebSocket upgrades for this host and path to the worker port (10086 by default) of \
-                 nodes later than 0.2.0: see docs/guides/worker-networks.md"
+                 the nodes: see docs/guides/worker-networks.md"
             }
             (false, Some(_)) => {
                 "either this is not the worker port (10086 by default), or a proxy in front of it must forward \
-                 WebSocket upgrades to nodes later than 0.2.0: see docs/guides/worker-networks.md"
+                 WebSocket upgrades to the nodes: see docs/guides/worker-networks.md"
             }
             (false, None) => {
                 "either this is not the worker port (10086 by default), or it needs TLS (--ca-file for a node, \
@@ -198,8 +198,8 @@ impl Transport {
     }
 }
 
-/// Sends the probe, and validates the response. Returns the stream if the node supports the transfer.
-async fn request(mut stream: Stream, authority: &str) -> io::Result<Option<Stream>> {
+/// Sends the probe, and validates the response.
+async fn request(mut stream: Stream, authority: &str) -> io::Result<Stream> {
     let request = format!("CONNECT /v1/probe HTTP/1.1\r\nHost: {authority}\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
@@ -207,14 +207,9 @@ async fn request(mut stream: Stream, authority: &str) -> io::Result<Option<Strea
     loop {
         let is_closed = stream.read_buf(&mut response).await? == 0;
         if response == PROBED.as_bytes() {
-            return Ok(Some(stream));
+            return Ok(stream);
         }
-        // A node up to 0.2.0 doesn't know probes, but its rejection shows that CONNECT has reached it.
-        if response.ends_with(Refusal::NotServed.parts().1.as_bytes()) {
-            return Ok(None);
-        }
-        let may_be_node = PROBED.as_bytes().starts_with(&response)
-            || b"HTTP/1.1 404".iter().zip(&response).all(|(a, b)| a == b);
+        let may_be_node = PROBED.as_bytes().starts_with(&response);
         if is_closed || !may_be_node || response.len() >= RESPONSE_MAX {
             return Err(io::Error::other(describe(&response)));
         }

@@ -83,8 +83,7 @@ impl Slots {
         self.generation = self.generation.max(generation);
     }
 
-    /// Whether a generation of the home region's directory is known to be outdated. Older builds send 0, which never
-    /// is.
+    /// Whether a generation of the home region's directory is known to be outdated. A node that does not know it sends 0.
     pub(crate) fn is_over(&self, generation: u64) -> bool {
         generation != 0 && generation < self.generation
     }
@@ -307,7 +306,7 @@ mod tests {
         assert_eq!(old, Decision::Reject(Rejection::Older));
         assert!(slots.is_over(2));
         assert!(!slots.is_over(3) && !slots.is_over(4));
-        assert!(!slots.is_over(0), "an older build doesn't say");
+        assert!(!slots.is_over(0), "the node does not know the generation");
     }
 
     #[test]

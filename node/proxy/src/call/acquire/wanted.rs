@@ -62,7 +62,7 @@ pub(crate) fn choose(
     let id = match (granted, head.session, enveloped(request, terms)) {
         (Some(TokenSession::Name(_)), ..) if is_personal => return Ok(personal(head)),
         (Some(TokenSession::Name(name)), ..) => {
-            // Releases up to 0.3.0 minted tokens for ambiguous names.
+            // A token is signed input like any other, so its name is validated too.
             let name = session_name(name.as_bytes()).ok_or(Fault::MalformedSessionName)?;
             // Such a worker takes the room from the path, which is forwarded unchanged.
             let by_path = |one: &Interface| matches!(one.session_key, Some(SessionKey::Path(_)));

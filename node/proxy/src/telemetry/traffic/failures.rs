@@ -19,7 +19,7 @@ const RECOVERED_AFTER: Duration = Duration::from_secs(60);
 /// The calls of the last five to six minutes of a function, or of one of its models.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Failures {
-    /// All that have ended. Nodes up to 0.6.0 report theirs only if they have had failures.
+    /// All that have ended.
     pub calls: u64,
     /// Those that have failed.
     pub failed: u64,
@@ -27,7 +27,7 @@ pub struct Failures {
     pub doubtful: u64,
     /// Those that were cancelled after a stall, at a worker that has produced output since.
     pub excused: u64,
-    /// The cause of the last failure at some node; empty from releases up to 0.4.0.
+    /// The cause of the last failure at some node.
     pub cause: String,
     /// At some node, no call has succeeded since the last certain failure, or that was within a minute.
     pub is_ongoing: bool,
@@ -325,17 +325,14 @@ fn from_message(report: &pb::RecentCalls, now: Instant) -> Reported {
         succeeded: report.succeeded_ms.and_then(ago),
         failures: ages.filter_map(|ms| ago(u64::from(*ms))).collect(),
     };
-    let mut attribution = Attribution::default();
-    match &report.attribution {
-        Some(message) => attribution = Attribution::from_message(message, now),
-        // Releases up to 0.7.0 don't say whose calls have failed.
-        None if report.failed > 0 => attribution.fail_otherwise(now),
-        None => {}
-    }
+    let attribution = report
+        .attribution
+        .as_ref()
+        .map(|message| Attribution::from_message(message, now));
     Reported {
         failures,
         streak,
-        attribution,
+        attribution: attribution.unwrap_or_default(),
     }
 }
 
