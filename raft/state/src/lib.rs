@@ -2,13 +2,14 @@
 //!
 //! [`machine`] is the state machine trait, [`directory`] and [`catalog`] are its two implementations, and [`maps`] their
 //! collections. [`placement`] selects voters, and [`tolerance`] predicts the failures that they tolerate. [`member`] has the Raft
-//! member ids, and [`codec`] the record format.
+//! member ids, [`codec`] the record format, and `format` the first stored format of each feature.
 //!
 //! The maps make this code slow to optimize, so as a separate package it can stay unoptimized in debug builds.
 
 pub mod catalog;
 pub mod codec;
 pub mod directory;
+mod format;
 #[cfg(test)]
 mod golden;
 pub mod machine;

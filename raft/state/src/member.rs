@@ -56,7 +56,7 @@ pub enum TimingProfile {
     /// Up to 250 ms.
     #[default]
     Wan,
-    /// Up to 400 ms. The catalog records it from [`FAR_TIMING_FORMAT`](pontoon_proto::format::FAR_TIMING_FORMAT) on.
+    /// Up to 400 ms. The catalog records it from format 12 on.
     Far,
 }
 

@@ -17,7 +17,7 @@ use pontoon_proto::{admin as pb, key};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-/// Format 2 adds the ACME records. A file without them has format 1.
+/// Format 1 lacks the ACME records.
 const FORMAT: u32 = 2;
 
 const WARNING: &str = "This file holds secrets: whoever reads it can impersonate the cluster. Restore it with `pontoon init --restore FILE`.";
@@ -163,11 +163,7 @@ pub(crate) async fn run(options: Backup) -> CommandResult {
     };
     let file = File {
         warning: WARNING.to_owned(),
-        pontoon_backup: if contents.certificates.is_empty() {
-            1
-        } else {
-            FORMAT
-        },
+        pontoon_backup: FORMAT,
         sha256: contents.checksum(),
         contents,
     };

@@ -2,14 +2,11 @@
 
 use crate::admin::support::{create_key, error_text, single_node, text};
 use pontoon_ctl::exit::Code;
-use pontoon_proto::format::{FORMAT, SETTINGS_FORMAT};
-use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
+use pontoon_proto::id::{FunctionId, KeyId, VersionId};
 use pontoon_raft::catalog::command::{
-    Api, Command, Function, Interface, KeyKind, Limit, Pin, Rate, Reply, Role, SessionKey, Tenant,
-    VersionPolicy, VersionState,
+    Api, Interface, KeyKind, Limit, Pin, Rate, Role, SessionKey, VersionPolicy, VersionState,
 };
-use pontoon_raft::catalog::{Catalog, KeySpec, Regions, VersionSpec};
-use pontoon_raft::machine::{Clock, Machine as _};
+use pontoon_raft::catalog::{KeySpec, Regions, VersionSpec};
 use pontoon_sim::{Cluster, Node, Sim, run};
 use serde_json::Value;
 use std::fmt::Debug;
@@ -262,57 +259,6 @@ fn every_setting_of_a_key_survives_every_path() {
             assert_eq!(copy, original, "{path}");
         }
     });
-}
-
-/// Whether a catalog of this entry format stores the version.
-fn is_stored(spec: &VersionSpec, format: u16) -> bool {
-    let tenant = TenantId::from_random([3; 16]);
-    let text = || "test".to_owned();
-    let mut catalog = Catalog::new();
-    let mut commands = vec![
-        Command::RaiseFormat { format },
-        Command::CreateTenant(Tenant {
-            id: tenant,
-            name: text(),
-            actor: text(),
-        }),
-        Command::CreateFunction(Function {
-            id: spec.function,
-            tenant,
-            name: text(),
-            actor: text(),
-        }),
-    ];
-    let settings = spec.commands(None, &catalog, "test").expect("no regions");
-    commands.extend(settings.into_iter().map(|(_, command)| command));
-    commands
-        .into_iter()
-        .all(|command| catalog.apply(1, Clock(0), command, &mut Vec::new()) == Reply::Done)
-}
-
-#[test]
-fn format_of_each_setting_is_the_oldest_that_stores_it() {
-    for Case { spec, .. } in cases() {
-        let all = serde_json::to_value(VersionSpec {
-            regions: Regions::Any,
-            ..spec.clone()
-        })
-        .expect("JSON");
-        let base = VersionSpec {
-            affinity: spec.affinity.clone(),
-            ..VersionSpec::new(spec.id, spec.function)
-        };
-        for (field, value) in all.as_object().expect("fields") {
-            let mut one = serde_json::to_value(&base).expect("JSON");
-            one[field] = value.clone();
-            let mut one: VersionSpec = serde_json::from_value(one).expect("a version");
-            if one.models.is_some() {
-                one.interface.clone_from(&spec.interface);
-            }
-            let oldest = (SETTINGS_FORMAT..=FORMAT).find(|format| is_stored(&one, *format));
-            assert_eq!(Some(one.format()), oldest, "{field}");
-        }
-    }
 }
 
 #[test]

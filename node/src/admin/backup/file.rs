@@ -3,7 +3,6 @@
 //! Limits, policies and similar values use the catalog's own types, whose form never changes. Other settings are fields beside
 //! them. Regions appear by name, because their numbers differ between clusters. A new field needs a new [`FORMAT`].
 
-use pontoon_proto::format::{ACCESS_FORMAT, REMEMBERED_MODELS_FORMAT, SETTINGS_FORMAT};
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use pontoon_raft::catalog::command::VersionState;
 use pontoon_raft::catalog::command::{self, Limit, Limited, TrustRules, TrustedParty};
@@ -12,14 +11,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The newest format that this build reads. An export is written in the oldest format that has its settings: 0.2.0 reads 1, 0.3.0
-/// reads 2, 0.4.0 reads 3, and 0.5.0 reads 4.
-const FORMAT: u32 = export_format(pontoon_proto::format::FORMAT);
-
-/// Each entry format from [`SETTINGS_FORMAT`] on has its export format, with the same settings.
-const fn export_format(entry_format: u16) -> u32 {
-    (entry_format - SETTINGS_FORMAT) as u32 + 1
-}
+/// The format that this build writes. It reads all earlier ones.
+const FORMAT: u32 = 7;
 
 /// The first field, which identifies the file as an export. Its value is the format.
 const MARK: &str = "\"pontoon_catalog_export\":";
@@ -146,10 +139,7 @@ impl Function {
 
 /// Each version's listed and remembered models, without duplicates.
 fn models(catalog: &Catalog) -> Vec<(VersionId, Model)> {
-    let versions = catalog
-        .versions_with_models()
-        .filter(|_| catalog.format() >= REMEMBERED_MODELS_FORMAT);
-    let all = versions.flat_map(|(id, models)| {
+    let all = catalog.versions_with_models().flat_map(|(id, models)| {
         models
             .entries()
             .map(move |model| ((id, base_name(&model.id)), (id, model.clone())))
@@ -179,21 +169,9 @@ impl Export {
         }
     }
 
-    /// The oldest format that has all its settings.
-    fn format(&self) -> u32 {
-        let has_rules = self.tenants.iter().any(|one| !one.trust_rules.is_empty());
-        let has_aliases = self.functions.iter().any(|one| !one.aliases.is_empty());
-        let formats = (self.versions.iter().map(VersionSpec::format))
-            .chain(self.keys.iter().map(KeySpec::format))
-            .chain((has_rules || has_aliases).then_some(ACCESS_FORMAT))
-            .chain((!self.models.is_empty()).then_some(REMEMBERED_MODELS_FORMAT));
-        export_format(formats.max().unwrap_or(SETTINGS_FORMAT))
-    }
-
     /// Serializes the export.
     pub(super) fn write(&self) -> Result<String, serde_json::Error> {
-        let format = self.format();
-        let mut text = format!("{{\n  {MARK} {format},\n");
+        let mut text = format!("{{\n  {MARK} {FORMAT},\n");
         text += &format!(
             "  \"cluster\": {},\n",
             serde_json::to_string(&self.cluster)?

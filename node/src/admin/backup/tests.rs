@@ -248,8 +248,13 @@ fn import_copies_everything_and_is_idempotent() {
 }
 
 #[test]
-fn export_format_1_is_stable() {
-    assert_eq!(exported(&full()).write().unwrap(), FIRST);
+fn export_format_1_is_read_and_its_records_are_written_unchanged() {
+    // The second line has the format, and the last but one the checksum.
+    let records = |text: &str| {
+        let lines = Vec::from_iter(text.lines().map(str::to_owned));
+        lines[2..lines.len() - 2].to_vec()
+    };
+    assert_eq!(records(&exported(&full()).write().unwrap()), records(FIRST));
     assert_eq!(Export::read(FIRST.as_bytes()).unwrap(), exported(&full()));
 }
 
@@ -442,18 +447,6 @@ fn make_private() -> Command {
     }
 }
 
-/// Builds that read only format 1 would ignore the restrictions.
-#[test]
-fn an_export_has_format_2_only_if_it_has_restrictions() {
-    for (command, format) in [(Command::Tick, 1), (restrict(), 2), (make_private(), 2)] {
-        let mut catalog = trusting();
-        say(&mut catalog, command);
-        let text = exported(&catalog).write().unwrap();
-        let file: serde_json::Value = serde_json::from_str(&text).unwrap();
-        assert_eq!(file["pontoon_catalog_export"], format);
-    }
-}
-
 #[test]
 fn c_key_6_and_c_rsm_9_restrictions_survive_export_and_import() {
     let mut source = trusting();
@@ -482,8 +475,8 @@ fn an_import_conflicts_if_only_one_side_has_restrictions() {
 }
 
 #[test]
-fn a_grace_period_survives_export_and_import_and_only_the_default_fits_format_1() {
-    for (value, format) in [(9_000, 1), (60_000, 2)] {
+fn a_grace_period_survives_export_and_import() {
+    for value in [9_000, 60_000] {
         let mut source = trusting();
         let setting = Setting::Grace(OLD);
         let actor = by("a");
@@ -496,8 +489,6 @@ fn a_grace_period_survives_export_and_import_and_only_the_default_fits_format_1(
             },
         );
         let text = exported(&source).write().unwrap();
-        let file: serde_json::Value = serde_json::from_str(&text).unwrap();
-        assert_eq!(file["pontoon_catalog_export"], format);
         let mut target = empty(&["us", "eu"]);
         import(&mut target, &Export::read(text.as_bytes()).unwrap());
         assert_eq!(target.grace(OLD).as_millis(), u128::from(value));

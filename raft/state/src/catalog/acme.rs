@@ -6,8 +6,8 @@
 use super::reply::Reply;
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
+use crate::format::{ACME_FORMAT, ACME_LIMITS_FORMAT, ACME_RENEWAL_FORMAT};
 use imbl::OrdMap;
-use pontoon_proto::format::{ACME_FORMAT, ACME_LIMITS_FORMAT, ACME_RENEWAL_FORMAT};
 use pontoon_proto::id::FunctionId;
 use serde::{Deserialize, Serialize};
 use std::fmt;

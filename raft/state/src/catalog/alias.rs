@@ -2,7 +2,7 @@
 
 use super::command::{Function, Reply};
 use super::{Catalog, Indexes, Outcome, Records, valid};
-use pontoon_proto::format::ACCESS_FORMAT;
+use crate::format::ACCESS_FORMAT;
 use pontoon_proto::id::{FunctionId, TenantId};
 use std::sync::Arc;
 use uuid::Uuid;

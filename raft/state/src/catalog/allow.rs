@@ -3,7 +3,7 @@
 use super::command::{KeyKind, Reply};
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
-use pontoon_proto::format::{ALLOW_FORMAT, INFERENCE_FORMAT};
+use crate::format::{ALLOW_FORMAT, INFERENCE_FORMAT};
 use pontoon_proto::id::KeyId;
 
 /// The maximum number of rules of one key.
@@ -13,7 +13,7 @@ const RULES_MAX: usize = 64;
 pub const INFERENCE: &str = "inference";
 
 /// The first format that has these rules.
-pub fn format_of_rules(rules: &[String]) -> u16 {
+fn format_of_rules(rules: &[String]) -> u16 {
     if rules.iter().any(|rule| rule == INFERENCE) {
         INFERENCE_FORMAT
     } else {

@@ -2,8 +2,8 @@
 
 use super::Catalog;
 use super::command::{Command, Effect, Origin, Reply};
+use crate::format::SETTINGS_FORMAT;
 use crate::machine::{Clock, Machine as _};
-use pontoon_proto::format::SETTINGS_FORMAT;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ pub struct Audit {
     pub what: String,
 }
 
-/// An audit entry with its origin, as stored from [`SETTINGS_FORMAT`] on.
+/// An audit entry with its origin, as stored from format 6 on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct AuditWithOrigin {
     audit: Audit,

@@ -4,9 +4,7 @@ use super::audit::AUDIT_MAX;
 use super::command::{KeyKind, Limit, Limited, Node, NodeStatus, Region, RegionPolicy};
 use super::limit::LIMITS_MAX;
 use super::{Catalog, Indexes, Routing};
-use pontoon_proto::format::{
-    ACCESS_FORMAT, LIMITS_FORMAT, ROUTES_FORMAT, SETTINGS_FORMAT, SHARES_FORMAT,
-};
+use crate::format::{ACCESS_FORMAT, LIMITS_FORMAT, ROUTES_FORMAT, SETTINGS_FORMAT, SHARES_FORMAT};
 use std::sync::Arc;
 
 /// Checks all invariants. The error names the first that is violated.

@@ -126,7 +126,7 @@ pub enum Command {
         /// A description of the step.
         what: String,
     },
-    /// Sets or removes the limit on new sessions of a tenant or version. Needs [`LIMITS_FORMAT`](pontoon_proto::format::LIMITS_FORMAT).
+    /// Sets or removes the limit on new sessions of a tenant or version. Needs format 2.
     SetLimit {
         /// The tenant or version.
         of: Limited,
@@ -136,7 +136,7 @@ pub enum Command {
         actor: String,
     },
     /// Sets the weights that split a function's calls between its versions, for calls that name no version. Needs
-    /// [`ROUTES_FORMAT`](pontoon_proto::format::ROUTES_FORMAT).
+    /// format 3.
     SetWeights {
         /// The function.
         function: FunctionId,
@@ -145,7 +145,7 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Sets the regions in which a version's sessions may be opened. Needs [`ROUTES_FORMAT`](pontoon_proto::format::ROUTES_FORMAT).
+    /// Sets the regions in which a version's sessions may be opened. Needs format 3.
     SetSpill {
         /// The version.
         version: VersionId,
@@ -154,14 +154,14 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Adds an audit entry for an operator's action on a process, which changes no record. Needs [`RECORDS_FORMAT`](pontoon_proto::format::RECORDS_FORMAT).
+    /// Adds an audit entry for an operator's action on a process, which changes no record. Needs format 3.
     Record {
         /// A description of the action, of at most [`RECORD_MAX`] bytes.
         what: String,
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Shares a function with another tenant, or stops sharing it. Needs [`SHARES_FORMAT`](pontoon_proto::format::SHARES_FORMAT).
+    /// Shares a function with another tenant, or stops sharing it. Needs format 4.
     SetShare {
         /// The function.
         function: FunctionId,
@@ -172,7 +172,7 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Sets a numeric setting that is stored beside its record. Needs [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT).
+    /// Sets a numeric setting that is stored beside its record. Needs format 6.
     Set {
         /// The setting, with the id of its record.
         setting: Setting,
@@ -181,12 +181,12 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Applies several commands atomically. Needs [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT).
+    /// Applies several commands atomically. Needs format 6.
     All(Vec<Command>),
-    /// Restarts the catalog from one node's replica, and raises the format to [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT). Entries that this replica
+    /// Restarts the catalog from one node's replica, and raises the format to 6. Entries that this replica
     /// lacks are lost.
     Recover(Recovery),
-    /// Makes a new version stateless: its calls have no sessions. Needs [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT).
+    /// Makes a new version stateless: its calls have no sessions. Needs format 6.
     SetStateless {
         /// The version.
         version: VersionId,
@@ -195,16 +195,16 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Wraps a command with its origin, for the audit trail. Needs [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT).
+    /// Wraps a command with its origin, for the audit trail. Needs format 6.
     By {
         /// When it was proposed, and by whom.
         origin: Origin,
         /// The command to apply.
         command: Box<Command>,
     },
-    /// Records when keys were created and last used. Not audited. Needs [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT).
+    /// Records when keys were created and last used. Not audited. Needs format 6.
     KeyTimes(Vec<(KeyId, KeyTimes)>),
-    /// Renames a tenant, function or version, which keeps its id. Needs [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT).
+    /// Renames a tenant, function or version, which keeps its id. Needs format 6.
     Rename {
         /// The record to rename. Versions have names from format 7 on.
         entity: Entity,
@@ -213,14 +213,14 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Deletes a tenant, function or version that nothing depends on. Needs [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT).
+    /// Deletes a tenant, function or version that nothing depends on. Needs format 6.
     Delete {
         /// The record to delete.
         entity: Entity,
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Adds or removes a trust, which lets an external party authenticate callers for a tenant. Needs [`SETTINGS_FORMAT`](pontoon_proto::format::SETTINGS_FORMAT).
+    /// Adds or removes a trust, which lets an external party authenticate callers for a tenant. Needs format 6.
     SetTrust {
         /// The issuer or account.
         party: TrustedParty,
@@ -231,7 +231,7 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Changes the rules of a trust; from format [`ACCESS_FORMAT`](pontoon_proto::format::ACCESS_FORMAT) on.
+    /// Changes the rules of a trust; from format 7 on.
     SetTrustRules {
         /// The trust.
         party: TrustedParty,
@@ -242,7 +242,7 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Records the catalog incarnation, unless it is set. Needs [`ACCESS_FORMAT`](pontoon_proto::format::ACCESS_FORMAT).
+    /// Records the catalog incarnation, unless it is set. Needs format 7.
     SetIncarnation(Incarnation),
     /// Sets the interface of a new version. This and the following commands need format 7 too.
     SetInterface {

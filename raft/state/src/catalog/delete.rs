@@ -3,7 +3,7 @@
 
 use super::command::{Entity, Function, Key, KeyKind, Limited, Reply, Setting, Tenant};
 use super::{Catalog, Outcome, valid};
-use pontoon_proto::format::SETTINGS_FORMAT;
+use crate::format::SETTINGS_FORMAT;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use std::fmt::Display;
 use std::sync::Arc;

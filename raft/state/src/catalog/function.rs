@@ -3,12 +3,12 @@
 use super::command::{Function, Reply, Version, VersionState};
 use super::tenant::taken;
 use super::{Catalog, Outcome, valid};
-use pontoon_proto::format::ISOLATION_FORMAT;
+use crate::format::ISOLATION_FORMAT;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use std::sync::Arc;
 
 impl Catalog {
-    /// Distinguishes a function from a deleted one with the same id. 0 if it was created before [`ISOLATION_FORMAT`].
+    /// Distinguishes a function from a deleted one with the same id. 0 if it was created before format 8.
     pub fn function_epoch(&self, id: FunctionId) -> u64 {
         self.records.function_epochs.get(&id).copied().unwrap_or(0)
     }

@@ -5,7 +5,7 @@
 
 use super::models::Remembered;
 use super::{Catalog, Indexes, Records};
-use pontoon_proto::format::{
+use crate::format::{
     ACCESS_FORMAT, ACME_LIMITS_FORMAT, ISOLATION_FORMAT, LIMITS_FORMAT, REMEMBERED_MODELS_FORMAT,
     ROUTES_FORMAT, SETTINGS_FORMAT, SHARES_FORMAT,
 };

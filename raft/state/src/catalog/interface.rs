@@ -4,7 +4,7 @@
 use super::reply::Reply;
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
-use pontoon_proto::format::{ACCESS_FORMAT, ISOLATION_FORMAT};
+use crate::format::{ACCESS_FORMAT, ISOLATION_FORMAT};
 use pontoon_proto::id::VersionId;
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -4,7 +4,7 @@
 use super::command::{Effect, Key, KeyKind, KeyTimes, Reply, Role};
 use super::tenant::taken;
 use super::{Catalog, Outcome, valid};
-use pontoon_proto::format::{ACCESS_FORMAT, SETTINGS_FORMAT};
+use crate::format::{ACCESS_FORMAT, SETTINGS_FORMAT};
 use pontoon_proto::id::KeyId;
 use std::sync::Arc;
 

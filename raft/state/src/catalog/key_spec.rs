@@ -3,7 +3,6 @@
 use super::Catalog;
 use super::command::{Command, Key, KeyKind, KeyTimes, Setting};
 use super::version_spec::{is_default, present};
-use pontoon_proto::format::{ACCESS_FORMAT, SETTINGS_FORMAT};
 use pontoon_proto::id::KeyId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -153,29 +152,6 @@ impl KeySpec {
                 revoked.then(|| Command::RevokeKey { id, actor: actor() }),
             ),
         ])
-    }
-
-    /// The oldest entry format that can store this key, and at least [`SETTINGS_FORMAT`].
-    pub fn format(&self) -> u16 {
-        let Self {
-            id: _,
-            kind: _,
-            subject: _,
-            sha256: _,
-            created_unix: _,
-            expires_unix: _,
-            one_session: _,
-            revoked: _,
-            may_mint,
-            allow,
-        } = self;
-        if !allow.is_empty() {
-            super::format_of_rules(allow)
-        } else if *may_mint {
-            ACCESS_FORMAT
-        } else {
-            SETTINGS_FORMAT
-        }
     }
 
     /// The key in a catalog file of the first setting in which two keys with the same hash differ.

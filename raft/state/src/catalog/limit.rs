@@ -5,7 +5,7 @@
 use super::command::{Limit, LimitChange, Limited, Rate, Reply};
 use super::valid::ensure;
 use super::{Catalog, Outcome};
-use pontoon_proto::format::LIMITS_FORMAT;
+use crate::format::LIMITS_FORMAT;
 
 /// Maximum number of tenants and versions with a limit. Every node keeps a bucket of about 100 bytes for
 /// each that is in use, so a full table is about 1 MB.

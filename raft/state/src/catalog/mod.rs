@@ -45,7 +45,7 @@ mod tests;
 
 use audit::AuditWithOrigin;
 
-pub use allow::{INFERENCE, format_of_rules, rule_covers, validate_rules};
+pub use allow::{INFERENCE, rule_covers, validate_rules};
 pub use audit::Audit;
 pub use key_spec::{KeyHash, KeySpec};
 pub use limit::LIMITS_MAX;

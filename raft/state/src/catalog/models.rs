@@ -7,8 +7,8 @@
 use super::command::{Api, Reply};
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
+use crate::format::{MODELS_FORMAT, REMEMBERED_MODELS_FORMAT};
 use imbl::OrdMap;
-use pontoon_proto::format::{MODELS_FORMAT, REMEMBERED_MODELS_FORMAT};
 use pontoon_proto::id::{VersionId, WorkerId};
 use pontoon_proto::{MODEL_LIST_BYTES_MAX, MODEL_NAME_MAX, MODELS_MAX};
 use serde::{Deserialize, Serialize};
@@ -38,7 +38,7 @@ pub type ModelList = Option<Arc<[Model]>>;
 pub struct Models {
     only: Arc<[String]>,
     by_worker: OrdMap<WorkerId, ModelList>,
-    /// From [`REMEMBERED_MODELS_FORMAT`] on, in a later part of the catalog's image.
+    /// From format 9 on, in a later part of the catalog's image.
     #[serde(skip)]
     pub(super) remembered: Remembered,
 }

@@ -9,7 +9,7 @@
 use super::command::{RegionPolicy, Reply, VersionState};
 use super::recovery::FOUNDED;
 use super::{Catalog, Outcome};
-use pontoon_proto::format::{ACCESS_FORMAT, CLAIMS_FORMAT, ISOLATION_FORMAT};
+use crate::format::{ACCESS_FORMAT, CLAIMS_FORMAT, ISOLATION_FORMAT};
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
 use serde::{Deserialize, Serialize};
 
@@ -142,7 +142,7 @@ impl Catalog {
     }
 
     /// The regions that can hold a function's names. Before format 9, all its active versions with sessions must allow them.
-    pub fn name_regions(&self, function: FunctionId) -> Vec<RegionId> {
+    pub(super) fn name_regions(&self, function: FunctionId) -> Vec<RegionId> {
         if self.format() >= CLAIMS_FORMAT {
             return self.regions().map(|region| region.number).collect();
         }
@@ -165,7 +165,7 @@ impl Catalog {
     }
 
     /// The region of a function, if all its active versions with sessions are limited to the same one or the cluster has no other.
-    pub fn only_region(&self, function: FunctionId) -> Option<RegionId> {
+    pub(super) fn only_region(&self, function: FunctionId) -> Option<RegionId> {
         let mut all = self.regions().map(|region| region.number);
         let of_cluster = all.next().filter(|_| all.next().is_none());
         let versions = self.session_versions(function);

@@ -3,8 +3,8 @@
 use super::audit::CLUSTER;
 use super::command::{Admission, Effect, FirstVoter, Node, NodeStatus, Region, Reply, Skipped};
 use super::{Catalog, Outcome, valid};
+use crate::format::LIVES_FORMAT;
 use crate::member::boot_before;
-use pontoon_proto::format::LIVES_FORMAT;
 use pontoon_proto::id::{NodeBoot, NodeId, RegionId};
 use std::sync::Arc;
 

@@ -3,7 +3,7 @@
 use super::entities::{Version, VersionPolicy};
 use super::reply::Reply;
 use super::{Catalog, Outcome, valid};
-use pontoon_proto::format::ACCESS_FORMAT;
+use crate::format::ACCESS_FORMAT;
 use pontoon_proto::id::VersionId;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

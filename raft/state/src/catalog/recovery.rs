@@ -5,7 +5,7 @@
 
 use super::command::{Recovery, Reply, Setting, Skipped};
 use super::{Catalog, Outcome, Region};
-use pontoon_proto::format::SETTINGS_FORMAT;
+use crate::format::SETTINGS_FORMAT;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::id::RegionId;
 

@@ -5,7 +5,7 @@
 use super::command::{RegionPolicy, Reply, VersionState};
 use super::valid::ensure;
 use super::{Catalog, Outcome};
-use pontoon_proto::format::ROUTES_FORMAT;
+use crate::format::ROUTES_FORMAT;
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
 use std::sync::Arc;
 

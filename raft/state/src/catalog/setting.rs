@@ -7,10 +7,10 @@ use super::entities::{KeyKind, Skipped};
 use super::reply::Reply;
 use super::valid::{SPAN_MS_MAX, ensure};
 use super::{Catalog, Outcome};
-use crate::machine::{GRACE_DEFAULT, GRACE_MAX, GRACE_MIN, SLOTS_MAX};
-use pontoon_proto::format::{
+use crate::format::{
     ACCESS_FORMAT, ISOLATION_FORMAT, LIMITS_FORMAT, SCHEDULER_FORMAT, SETTINGS_FORMAT,
 };
+use crate::machine::{GRACE_DEFAULT, GRACE_MAX, GRACE_MIN, SLOTS_MAX};
 use pontoon_proto::id::{KeyId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -31,10 +31,10 @@ pub enum Setting {
     Generation(u64),
     /// The highest skipped number of a kind. Set only by a recovery.
     Skipped(Skipped),
-    /// 1: only a session's owner may resume or end it. From format [`ACCESS_FORMAT`] on.
+    /// 1: only a session's owner may resume or end it. From format 7 on.
     Private(VersionId),
     /// How long an unreachable worker of a version keeps its sessions, in milliseconds; not stored if it is the default. From
-    /// format [`ACCESS_FORMAT`] on.
+    /// format 7 on.
     Grace(VersionId),
     /// 1: this client key may mint session tokens. From format 7 on.
     MayMint(KeyId),

@@ -4,8 +4,9 @@
 use super::audit::CLUSTER;
 use super::command::{Incarnation, RECORD_MAX, Reply};
 use super::{Catalog, Outcome};
+use crate::format::{ACCESS_FORMAT, RECORDS_FORMAT};
 use crate::member::TimingProfile;
-use pontoon_proto::format::{ACCESS_FORMAT, FORMAT, MIN_SERVED_FORMAT, RECORDS_FORMAT};
+use pontoon_proto::format::{FORMAT, MIN_SERVED_FORMAT};
 use serde::{Deserialize, Serialize};
 
 /// The settings of a cluster.
@@ -51,7 +52,7 @@ impl Catalog {
         oldest.map_or(FORMAT, |oldest| oldest.min(FORMAT))
     }
 
-    /// The catalog incarnation. `None` until shortly after the format has reached [`ACCESS_FORMAT`].
+    /// The catalog incarnation. `None` until shortly after the format has reached 7.
     pub fn incarnation(&self) -> Option<Incarnation> {
         self.records.incarnation
     }

@@ -6,7 +6,7 @@
 use super::command::Reply;
 use super::valid::ensure;
 use super::{Catalog, Outcome};
-use pontoon_proto::format::SHARES_FORMAT;
+use crate::format::SHARES_FORMAT;
 use pontoon_proto::id::{FunctionId, TenantId};
 
 /// Maximum number of a function's guests. A share is 32 bytes, and a list of functions shows them all:

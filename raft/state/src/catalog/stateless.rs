@@ -3,7 +3,7 @@
 
 use super::command::Reply;
 use super::{Catalog, Outcome, valid};
-use pontoon_proto::format::SETTINGS_FORMAT;
+use crate::format::SETTINGS_FORMAT;
 use pontoon_proto::id::VersionId;
 
 impl Catalog {

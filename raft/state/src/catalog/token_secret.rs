@@ -1,7 +1,7 @@
 //! Stores and rotates the catalog's secret that signs session tokens. Exports don't contain it.
 
 use super::{Catalog, Outcome};
-use pontoon_proto::format::ACCESS_FORMAT;
+use crate::format::ACCESS_FORMAT;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 

@@ -6,7 +6,7 @@
 use super::command::{Reply, Restrictions, SigningKeys, TrustRules, TrustedParty};
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
-use pontoon_proto::format::{ACCESS_FORMAT, SETTINGS_FORMAT};
+use crate::format::{ACCESS_FORMAT, SETTINGS_FORMAT};
 use pontoon_proto::id::TenantId;
 use std::ops::Bound;
 use std::sync::{Arc, LazyLock};

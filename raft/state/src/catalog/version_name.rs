@@ -2,7 +2,7 @@
 
 use super::command::Reply;
 use super::{Catalog, Outcome, valid};
-use pontoon_proto::format::ACCESS_FORMAT;
+use crate::format::ACCESS_FORMAT;
 use pontoon_proto::id::{FunctionId, VersionId};
 use uuid::Uuid;
 

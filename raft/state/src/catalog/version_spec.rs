@@ -5,11 +5,10 @@
 
 use super::Catalog;
 use super::command::{
-    Command, Entity, Interface, Limit, LimitChange, Limited, PolicyChange, RegionPolicy,
-    SessionKey, Setting, Version, VersionPolicy, VersionState,
+    Command, Entity, Interface, Limit, LimitChange, Limited, PolicyChange, RegionPolicy, Setting,
+    Version, VersionPolicy, VersionState,
 };
 use crate::machine::GRACE_DEFAULT;
-use pontoon_proto::format::{ACCESS_FORMAT, ISOLATION_FORMAT, SCHEDULER_FORMAT, SETTINGS_FORMAT};
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
 use serde::{Deserialize, Serialize};
 
@@ -247,47 +246,6 @@ impl VersionSpec {
         Ok(commands)
     }
 
-    /// The oldest entry format that can store this version, and at least [`SETTINGS_FORMAT`].
-    pub fn format(&self) -> u16 {
-        let Self {
-            id: _,
-            function: _,
-            state: _,
-            policy: _,
-            protect_ms: _,
-            affinity: _,
-            limit: _,
-            regions: _,
-            private,
-            grace_ms,
-            interface,
-            name,
-            packs,
-            per_user,
-            retries,
-            no_ejection,
-            models,
-            queue_ms,
-        } = self;
-        let key = interface.as_ref().and_then(|one| one.session_key.as_ref());
-        let has_newer_key = matches!(key, Some(SessionKey::Path(_) | SessionKey::Subject));
-        if queue_ms.is_some() {
-            SCHEDULER_FORMAT
-        } else if per_user.is_some()
-            || *retries
-            || *no_ejection
-            || models.is_some()
-            || has_newer_key
-        {
-            ISOLATION_FORMAT
-        } else if *private || grace_ms.is_some() || interface.is_some() || name.is_some() || *packs
-        {
-            ACCESS_FORMAT
-        } else {
-            SETTINGS_FORMAT
-        }
-    }
-
     /// The commands that create the version with its immutable settings.
     fn create(&self, actor: &str) -> Vec<(&'static str, Command)> {
         let version = self.id;
@@ -493,6 +451,7 @@ impl Regions {
 mod tests {
     use super::*;
     use crate::catalog::command::{Function, Rate, Reply, Tenant};
+    use crate::catalog::interface::SessionKey;
     use crate::machine::{Clock, Machine as _};
     use pontoon_proto::format::FORMAT;
     use pontoon_proto::id::TenantId;

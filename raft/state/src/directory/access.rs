@@ -23,7 +23,7 @@ use pontoon_proto::id::{KeyId, RequestId, WorkerId};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The part of a directory that was added in [`ACCESS_FORMAT`](pontoon_proto::format::ACCESS_FORMAT).
+/// The part of a directory that was added in format 7.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Access {
     /// Only sessions of private versions have one.

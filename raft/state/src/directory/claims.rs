@@ -8,8 +8,8 @@
 use super::command::{Binding, Claim, EndReason, Name, NameClaim, Owner, Reply};
 use super::names::Scoped;
 use super::{Directory, Step};
+use crate::format::CLAIMS_FORMAT;
 use imbl::OrdMap;
-use pontoon_proto::format::CLAIMS_FORMAT;
 use pontoon_proto::id::RequestId;
 use std::sync::Arc;
 

@@ -112,7 +112,7 @@ pub enum Command {
         /// The worker.
         worker: WorkerId,
     },
-    /// Like `Leave`, with details of how the client left. From format [`LEFT_FORMAT`](pontoon_proto::format::LEFT_FORMAT) on.
+    /// Like `Leave`, with details of how the client left. From format 6 on.
     Depart {
         /// The session.
         id: RequestId,
@@ -124,11 +124,11 @@ pub enum Command {
         leaving: Leaving,
     },
     /// Applies several commands in order, in one entry, and returns the last one's reply. From format
-    /// [`LEFT_FORMAT`](pontoon_proto::format::LEFT_FORMAT) on.
+    /// format 6 on.
     All(Vec<Command>),
     /// See [`super::released`].
     Share(Wrapper<Vec<VersionId>>),
-    /// See [`super::released`]. This and the following commands need format [`ACCESS_FORMAT`](pontoon_proto::format::ACCESS_FORMAT).
+    /// See [`super::released`]. This and the following commands need format 7.
     Own(Wrapper<(RequestId, Owner)>),
     /// Runs an `AttachWorker` with the worker's key and health, so that no waiting open is bound in between.
     Admit {
@@ -206,9 +206,9 @@ pub enum Command {
     Pack(Wrapper<()>),
     /// See [`super::released`].
     WithCredential(Wrapper<(RequestId, Credential)>),
-    /// An open with options; from format [`ISOLATION_FORMAT`](pontoon_proto::format::ISOLATION_FORMAT) on. Build it with [`Command::open`].
+    /// An open with options; from format 8 on.
     OpenWith(Box<(Open, OpenOptions)>),
-    /// An `Admit` with the sidecar's machine; from [`ISOLATION_FORMAT`](pontoon_proto::format::ISOLATION_FORMAT) on.
+    /// An `Admit` with the sidecar's machine; from format 8 on.
     AdmitFrom {
         /// The `Admit`.
         admit: Box<Command>,
@@ -217,7 +217,7 @@ pub enum Command {
         /// Reject a new worker that has a [twin](super::Directory::twin).
         exclusive: bool,
     },
-    /// An open that considers the health of workers; from [`SCHEDULER_FORMAT`](pontoon_proto::format::SCHEDULER_FORMAT) on, like all
+    /// An open that considers the health of workers; from format 9 on, like all
     /// later commands.
     OpenRanked(Box<RankedOpen>),
     /// Replaces the ranking that applies to a node's waiting opens.
@@ -253,7 +253,7 @@ pub enum Command {
         after_ms: u64,
     },
     /// An `AdmitFrom` or `AdmitSpare` that also sets the worker's terms; from
-    /// [`RESERVATION_FORMAT`](pontoon_proto::format::RESERVATION_FORMAT) on, like all later commands.
+    /// format 10 on, like all later commands.
     AdmitWithTerms {
         /// The command that attaches the worker.
         admit: Box<Command>,
@@ -277,12 +277,12 @@ pub enum Command {
         address: String,
     },
     /// A client has sent the session's id, so it can return to the session. That only changes the order of preemption. From
-    /// [`IDENTIFIED_FORMAT`](pontoon_proto::format::IDENTIFIED_FORMAT) on.
+    /// format 11 on.
     Identify {
         /// The session.
         id: RequestId,
     },
-    /// Ends a session if its worker is still dormant. From [`DORMANT_FORMAT`](pontoon_proto::format::DORMANT_FORMAT) on.
+    /// Ends a session if its worker is still dormant. From format 12 on.
     EndDormant {
         /// The session.
         id: RequestId,
@@ -393,9 +393,9 @@ pub struct OpenOptions {
     pub opened_by: Option<Owner>,
     /// The caller's credential.
     pub credential: Option<Credential>,
-    /// The key that signs the application's session ids. Formats before [`ISOLATION_FORMAT`](pontoon_proto::format::ISOLATION_FORMAT) drop it.
+    /// The key that signs the application's session ids. Formats before 8 drop it.
     pub envelope_key: Option<EnvelopeKey>,
-    /// The caller, for its turn in the queue and its limit. Formats before [`ISOLATION_FORMAT`](pontoon_proto::format::ISOLATION_FORMAT) drop it.
+    /// The caller, for its turn in the queue and its limit. Formats before 8 drop it.
     pub user: Option<User>,
 }
 
@@ -513,9 +513,9 @@ pub enum DrainReason {
     Key,
     /// As `Sidecar`, but a successor may take over, so sessions without a connection are kept.
     Restart,
-    /// With `--recycle`, its only session has ended. From [`RECYCLE_FORMAT`](pontoon_proto::format::RECYCLE_FORMAT) on.
+    /// With `--recycle`, its only session has ended. From format 10 on.
     Spent,
-    /// Its grace period has expired. From [`DORMANT_FORMAT`](pontoon_proto::format::DORMANT_FORMAT) on.
+    /// Its grace period has expired. From format 12 on.
     Dormant,
 }
 

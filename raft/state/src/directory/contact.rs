@@ -4,7 +4,7 @@
 //! A worker is dead only if its sidecar reports that. If its last control stream ends in any other way, it is unreachable, and
 //! keeps its sessions for the grace period. That value comes with the attach, so the directory never reads the catalog.
 //!
-//! Workers that attached before [`ACCESS_FORMAT`](pontoon_proto::format::ACCESS_FORMAT) have no contact until a node attaches them again.
+//! Workers that attached before format 7 have no contact until a node attaches them again.
 
 use super::command::{AttachRefusal, DrainReason, ProcessId, Reply, SidecarInfo};
 use super::session::{Session, State};

@@ -1,13 +1,13 @@
 //! Dormant workers: lost for all purposes except that their sessions remain, and that their sidecars may return (K-ATT-9).
 //!
 //! The directory can't tell a dead worker from one behind a partition, which may still serve its clients. So from
-//! [`DORMANT_FORMAT`] on, the end of the grace period ends no session. Lists, counts and limits omit the worker and its sessions. A
+//! format 12 on, the end of the grace period ends no session. Lists, counts and limits omit the worker and its sessions. A
 //! session ends when a node proposes `EndDormant` for a call that needs it, or when it expires.
 
 use super::command::{DrainReason, Effect, EndReason, Reply};
 use super::worker::{LOST_MEMORY, Worker};
 use super::{Directory, Session, Step};
-use pontoon_proto::format::DORMANT_FORMAT;
+use crate::format::DORMANT_FORMAT;
 use pontoon_proto::id::{RequestId, WorkerId};
 
 /// The number of sessions whose recount costs as much as one touch.

@@ -23,7 +23,7 @@ pub enum EndReason {
     NodeLost,
     /// An operator ended it.
     Operator,
-    /// It waited in a full queue, and its user had the most opens there. From format [`ISOLATION_FORMAT`](pontoon_proto::format::ISOLATION_FORMAT) on.
+    /// It waited in a full queue, and its user had the most opens there. From format 8 on.
     QueueFull,
 }
 

@@ -44,6 +44,7 @@ pub use due::EndedBoots;
 pub use session::{Hold, Session, State};
 pub use worker::Worker;
 
+use crate::format::SHARED_FORMAT;
 use crate::machine::{Clock, Machine};
 use crate::maps::SortedMap;
 use command::{Command, Effect, EndReason, Reply};
@@ -51,7 +52,6 @@ use due::Due;
 use image::Image;
 use imbl::OrdMap;
 use index::Indexes;
-use pontoon_proto::format::SHARED_FORMAT;
 use pontoon_proto::id::{NodeId, RegionId, RequestId, WorkerId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

@@ -3,9 +3,9 @@
 use super::command::{Effect, Open, OpenOptions, RankedOpen, Ranking, Reply, User, UserId};
 use super::session::{Session, State, TOMBSTONE, Waiting};
 use super::{Found, SESSIONS_MAX, Step};
+use crate::format::SCHEDULER_FORMAT;
 use crate::machine::Clock;
 use imbl::OrdMap;
-use pontoon_proto::format::SCHEDULER_FORMAT;
 use pontoon_proto::id::{NodeBoot, RequestId, WorkerId};
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -17,7 +17,7 @@ pub enum Class {
     /// A client has resumed it, or has sent its id or cookie on its first connection.
     Resumed,
     /// It has a name, so its user would get a new session without an error. From
-    /// [`SPARED_NAMES_FORMAT`](pontoon_proto::format::SPARED_NAMES_FORMAT) on.
+    /// format 10 on.
     Named,
 }
 
@@ -47,7 +47,7 @@ pub enum ClientHistory {
     /// A client has resumed it.
     Resumed,
     /// A client has sent its id or cookie, but only on its first connection. From
-    /// [`IDENTIFIED_FORMAT`](pontoon_proto::format::IDENTIFIED_FORMAT) on.
+    /// format 11 on.
     Identified,
 }
 

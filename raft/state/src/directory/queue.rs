@@ -14,7 +14,7 @@ use super::command::{Binding, Effect, EndReason, Ranking};
 use super::precedence::Precedence;
 use super::session::{Session, State, Waiting};
 use super::{Directory, Step};
-use pontoon_proto::format::{LEFT_FORMAT, TURNS_FORMAT, WARY_FORMAT};
+use crate::format::{LEFT_FORMAT, TURNS_FORMAT, WARY_FORMAT};
 use pontoon_proto::id::{NodeBoot, RequestId, TenantId, VersionId, WorkerId};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -115,7 +115,7 @@ impl Step<'_> {
         }
     }
 
-    /// Finds a ready worker with a free slot for a session of this tenant. From [`LEFT_FORMAT`] on, it preempts a session if
+    /// Finds a ready worker with a free slot for a session of this tenant. From format 6 on, it preempts a session if
     /// there is no free slot, or only at workers whose last open got no tunnel.
     pub(super) fn make_room(
         &mut self,

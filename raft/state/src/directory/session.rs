@@ -14,7 +14,7 @@
 //!
 //! Queued has a second form, Next, for a tenant's first open after that tenant was served.
 //!
-//! From [`LEFT_FORMAT`] on, a session without connections is Left instead of Held. Its slot is protected for a while, and then
+//! From format 6 on, a session without connections is Left instead of Held. Its slot is protected for a while, and then
 //! becomes preemptible (*takeable*). Unless it is preempted, the session then lives for [`KEPT`]. Bound has a second form,
 //! BoundAgain, with the history that matters when the session is next left.
 //!
@@ -27,11 +27,11 @@ use super::command::{Binding, EndReason, Reply};
 pub use super::precedence::{Class, ClientHistory};
 use super::precedence::{PREEMPT_AFTER, Precedence};
 use super::{Directory, EndedBoots, Found, Step};
-use crate::machine::Clock;
-use crate::maps::SortedMap;
-use pontoon_proto::format::{
+use crate::format::{
     IDENTIFIED_FORMAT, LEFT_FORMAT, RESERVATION_FORMAT, SCHEDULER_FORMAT, SPARED_NAMES_FORMAT,
 };
+use crate::machine::Clock;
+use crate::maps::SortedMap;
 use pontoon_proto::id::{FunctionId, NodeBoot, NodeId, RequestId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -97,11 +97,11 @@ pub enum State {
     /// It has a worker and no connection.
     Held(Binding, Hold),
     /// It waits for a slot as the first open of a tenant that was served before. The number is the tenant's turn, from the same
-    /// counter as [`Waiting::arrival`]. Only from [`TURNS_FORMAT`](pontoon_proto::format::TURNS_FORMAT) on.
+    /// counter as [`Waiting::arrival`]. Only from format 3 on.
     Next(Waiting, u64),
-    /// Like `Bound`, with history that matters when it is left. Only from [`LEFT_FORMAT`] on.
+    /// Like `Bound`, with history that matters when it is left. Only from format 6 on.
     BoundAgain(Binding, ReconnectHistory),
-    /// It has a worker and no connection. Only from [`LEFT_FORMAT`] on.
+    /// It has a worker and no connection. Only from format 6 on.
     Left(Binding, Left),
 }
 
@@ -540,7 +540,7 @@ impl Step<'_> {
         Reply::Done
     }
 
-    /// Like `leave`, from [`LEFT_FORMAT`] on. How the client left decides how long the slot is protected. A waiting open gets
+    /// Like `leave`, from format 6 on. How the client left decides how long the slot is protected. A waiting open gets
     /// an unprotected slot immediately.
     pub(super) fn depart(
         &mut self,

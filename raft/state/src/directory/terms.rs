@@ -7,7 +7,7 @@ use pontoon_proto::id::WorkerId;
 use std::time::Duration;
 
 impl Directory {
-    /// A worker's terms; `None` until a node attaches it in [`RESERVATION_FORMAT`](pontoon_proto::format::RESERVATION_FORMAT).
+    /// A worker's terms; `None` until a node attaches it in format 10.
     pub fn terms(&self, id: WorkerId) -> Option<Terms> {
         self.access.terms.get(&id).copied()
     }

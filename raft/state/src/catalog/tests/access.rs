@@ -5,8 +5,8 @@ use super::trust::trust;
 use crate::catalog::command::*;
 use crate::catalog::recovery::next_generation;
 use crate::catalog::{Catalog, JWKS_MAX};
+use crate::format::ACCESS_FORMAT;
 use crate::machine::{Machine, reborn};
-use pontoon_proto::format::ACCESS_FORMAT;
 use pontoon_proto::id::{FunctionId, NodeId, VersionId};
 use uuid::Uuid;
 

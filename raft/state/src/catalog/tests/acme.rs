@@ -3,8 +3,8 @@
 use super::pins::state_with_models;
 use crate::catalog::acme::Step;
 use crate::catalog::command::{Command, Reply};
+use crate::format::ACME_LIMITS_FORMAT;
 use crate::machine::{Clock, Machine, reborn};
-use pontoon_proto::format::ACME_LIMITS_FORMAT;
 
 /// Proves O-ACM-3d.
 #[test]

@@ -3,8 +3,8 @@
 use super::rules::{World, client, key, refused, tenant, worker};
 use super::shares::share;
 use crate::catalog::command::*;
+use crate::format::SETTINGS_FORMAT;
 use crate::machine::reborn;
-use pontoon_proto::format::SETTINGS_FORMAT;
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
 use uuid::Uuid;
 

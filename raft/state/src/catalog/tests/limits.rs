@@ -2,8 +2,8 @@
 
 use super::rules::{World, tenant};
 use crate::catalog::command::*;
+use crate::format::LIMITS_FORMAT;
 use crate::machine::{Machine, reborn};
-use pontoon_proto::format::LIMITS_FORMAT;
 use pontoon_proto::id::{TenantId, VersionId};
 use uuid::Uuid;
 

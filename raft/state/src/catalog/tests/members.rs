@@ -2,9 +2,9 @@
 
 use super::rules::{World, node, region};
 use crate::catalog::command::*;
+use crate::format::{LIVES_FORMAT, RECORDS_FORMAT};
 use crate::member::{Survive, TimingProfile, boot_before};
 use crate::tolerance;
-use pontoon_proto::format::{LIVES_FORMAT, RECORDS_FORMAT};
 use pontoon_proto::id::{GroupId, NodeBoot, NodeId, RegionId};
 
 /// The join request of a node with an empty data directory. The three initial members have the numbers 1 to 3.

@@ -6,12 +6,10 @@ use crate::catalog::Catalog;
 use crate::catalog::command::*;
 use crate::catalog::recovery::next_generation;
 use crate::codec::{self, Role as Kind};
+use crate::format::{ACCESS_FORMAT, LIMITS_FORMAT, ROUTES_FORMAT, SETTINGS_FORMAT, SHARES_FORMAT};
 use crate::golden::{GOLDEN, assert_variant_order, check_variants};
 use crate::machine::{Clock, Machine};
 use crate::member::{Survive, TimingProfile};
-use pontoon_proto::format::{
-    ACCESS_FORMAT, LIMITS_FORMAT, ROUTES_FORMAT, SETTINGS_FORMAT, SHARES_FORMAT,
-};
 use pontoon_proto::id::{
     FunctionId, GroupId, KeyId, NodeBoot, NodeId, RegionId, TenantId, VersionId,
 };
@@ -587,7 +585,7 @@ fn state_with_access() -> Catalog {
 /// A state of format 8, with a function that has an epoch.
 fn state_with_epoch() -> Catalog {
     let mut state = state_with_access();
-    let format = pontoon_proto::format::ISOLATION_FORMAT;
+    let format = crate::format::ISOLATION_FORMAT;
     let function = Function {
         id: FunctionId(id(30)),
         tenant: TenantId(id(1)),
@@ -614,7 +612,7 @@ pub(super) const VERSION: VersionId = VersionId(id(41));
 /// A state of format 9, with a queue timeout and a remembered model.
 pub(super) fn state_with_models() -> Catalog {
     let mut state = state_with_epoch();
-    let format = pontoon_proto::format::SCHEDULER_FORMAT;
+    let format = crate::format::SCHEDULER_FORMAT;
     let version = VERSION;
     let worker = pontoon_proto::id::WorkerId(id(8));
     let model = crate::catalog::Model {

@@ -4,8 +4,8 @@ use super::members::{admission, founded};
 use super::rules::World;
 use crate::catalog::command::*;
 use crate::catalog::recovery::{FOUNDED, GenerationRelation, begun_from, kinship, next_generation};
+use crate::format::SETTINGS_FORMAT;
 use crate::machine::Machine as _;
-use pontoon_proto::format::SETTINGS_FORMAT;
 use pontoon_proto::id::{NodeId, RegionId};
 use std::collections::BTreeSet;
 

@@ -2,8 +2,8 @@
 
 use super::rules::{World, function, refused, region, version};
 use crate::catalog::command::*;
+use crate::format::ROUTES_FORMAT;
 use crate::machine::{Machine, reborn};
-use pontoon_proto::format::ROUTES_FORMAT;
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
 use uuid::Uuid;
 

@@ -2,7 +2,7 @@
 
 use super::rules::{World, refused, version};
 use crate::catalog::command::*;
-use pontoon_proto::format::SETTINGS_FORMAT;
+use crate::format::SETTINGS_FORMAT;
 use pontoon_proto::id::VersionId;
 use std::time::Duration;
 use uuid::Uuid;

@@ -3,8 +3,8 @@
 use super::rules::{World, client, key, refused, tenant, worker};
 use crate::catalog::GUESTS_MAX;
 use crate::catalog::command::*;
+use crate::format::{ROUTES_FORMAT, SHARES_FORMAT};
 use crate::machine::{Machine, reborn};
-use pontoon_proto::format::{ROUTES_FORMAT, SHARES_FORMAT};
 use pontoon_proto::id::{FunctionId, TenantId};
 use uuid::Uuid;
 

@@ -2,7 +2,7 @@
 
 use super::rules::{World, refused};
 use crate::catalog::command::*;
-use pontoon_proto::format::SETTINGS_FORMAT;
+use crate::format::SETTINGS_FORMAT;
 use pontoon_proto::id::TenantId;
 use uuid::Uuid;
 

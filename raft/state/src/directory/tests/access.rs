@@ -4,8 +4,8 @@ use super::script::{Ask, REFUSED_LOST, World, at, session, version, worker};
 use crate::codec;
 use crate::directory::Directory;
 use crate::directory::command::*;
+use crate::format::ACCESS_FORMAT;
 use crate::machine::{Machine, reborn};
-use pontoon_proto::format::ACCESS_FORMAT;
 use pontoon_proto::id::{FunctionId, KeyId};
 use uuid::Uuid;
 

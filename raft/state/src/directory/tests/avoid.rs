@@ -2,7 +2,7 @@
 
 use super::script::{Ask, World, at, session, version, worker};
 use crate::directory::command::{Command, Leaving, OpenOptions, Reply};
-use pontoon_proto::format::ACCESS_FORMAT;
+use crate::format::ACCESS_FORMAT;
 use pontoon_proto::id::WorkerId;
 use std::collections::BTreeSet;
 

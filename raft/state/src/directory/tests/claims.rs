@@ -4,8 +4,8 @@ use super::access::ALICE;
 use super::names::{FUNCTION, claim};
 use super::script::{Ask, World, at, session};
 use crate::directory::command::{Claim, Command, Leaving, OpenOptions, Reply};
+use crate::format::{ISOLATION_FORMAT, SCHEDULER_FORMAT};
 use crate::machine::reborn;
-use pontoon_proto::format::{ISOLATION_FORMAT, SCHEDULER_FORMAT};
 
 fn world(format: u16) -> World {
     let mut world = World::of(format);

@@ -3,8 +3,8 @@
 use super::access::{OLD, SIDECAR};
 use super::script::{Ask, REFUSED_LOST, World, at, session, version, worker};
 use crate::directory::command::*;
+use crate::format::ACCESS_FORMAT;
 use crate::machine::reborn;
-use pontoon_proto::format::ACCESS_FORMAT;
 use pontoon_proto::id::FunctionId;
 use uuid::Uuid;
 

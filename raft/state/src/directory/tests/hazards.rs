@@ -7,8 +7,8 @@ use crate::directory::command::{
     AttachRefusal, Command, DrainReason, Effect, EndReason, Open, Reply,
 };
 use crate::directory::queue::{QUEUE_MAX, QUEUE_TENANT_MAX};
+use crate::format::WARY_FORMAT;
 use crate::machine::{Clock, Machine};
-use pontoon_proto::format::WARY_FORMAT;
 
 #[test]
 fn h_1_a_worker_with_one_slot_attached_twice_carries_one_session() {

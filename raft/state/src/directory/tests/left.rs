@@ -1,10 +1,10 @@
-//! Tests of slot protection and preemption after a client leaves, from [`LEFT_FORMAT`] on.
+//! Tests of slot protection and preemption after a client leaves, from format 6 on.
 
 use super::script::{Ask, World, at, session, tenant, version};
 use crate::directory::command::{Command, DrainReason, Effect, EndReason, OpenOptions, Reply};
 use crate::directory::session::Leaving;
+use crate::format::{IDENTIFIED_FORMAT, LEFT_FORMAT};
 use crate::machine::{Clock, Machine, reborn};
-use pontoon_proto::format::{IDENTIFIED_FORMAT, LEFT_FORMAT};
 use std::time::Duration;
 
 /// A clean close: every call has completed, and the version sets no protection.

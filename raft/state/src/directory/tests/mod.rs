@@ -16,6 +16,7 @@ mod oracle;
 mod pins;
 mod placement;
 mod ranking;
+mod released;
 mod rules;
 mod script;
 mod terms;

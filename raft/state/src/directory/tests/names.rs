@@ -3,8 +3,8 @@
 use super::access::{ALICE, OLD, admit};
 use super::script::{Ask, World, session};
 use crate::directory::command::*;
+use crate::format::ACCESS_FORMAT;
 use crate::machine::{Machine as _, reborn};
-use pontoon_proto::format::ACCESS_FORMAT;
 use pontoon_proto::id::{FunctionId, RequestId, TenantId};
 use std::sync::Arc;
 use uuid::Uuid;

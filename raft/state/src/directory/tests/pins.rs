@@ -10,10 +10,10 @@ use crate::directory::command::*;
 use crate::directory::released;
 use crate::directory::session::Leaving;
 use crate::directory::{Directory, State};
+use crate::format::{ACCESS_FORMAT, ISOLATION_FORMAT, LEFT_FORMAT};
 use crate::golden::{GOLDEN, assert_variant_order, check_variants};
 use crate::machine::Machine;
 use bytes::Bytes;
-use pontoon_proto::format::{ACCESS_FORMAT, ISOLATION_FORMAT, LEFT_FORMAT};
 use pontoon_proto::id::FunctionId;
 use uuid::Uuid;
 

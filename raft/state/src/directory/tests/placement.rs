@@ -3,7 +3,7 @@
 use super::access::{OLD, SIDECAR};
 use super::script::{Ask, World, at, session, version, worker};
 use crate::directory::command::{Command, EndReason, Leaving, OpenOptions, Reply};
-use pontoon_proto::format::ACCESS_FORMAT;
+use crate::format::ACCESS_FORMAT;
 use pontoon_proto::id::{FunctionId, WorkerId};
 use proptest::prelude::*;
 use uuid::Uuid;

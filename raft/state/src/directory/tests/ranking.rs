@@ -4,8 +4,8 @@ use super::script::{Ask, World, at, version, worker};
 use crate::directory::command::{
     Command, EndReason, Leaving, OpenOptions, RankedOpen, Ranking, Reply,
 };
+use crate::format::SCHEDULER_FORMAT;
 use crate::machine::reborn;
-use pontoon_proto::format::SCHEDULER_FORMAT;
 use pontoon_proto::id::NodeId;
 use proptest::prelude::*;
 

@@ -6,8 +6,8 @@ use crate::directory::command::{
     AttachRefusal, Binding, Command, DrainReason, Effect, EndReason, Open, OpenOptions, Reply,
 };
 use crate::directory::session::Leaving;
+use crate::format::LEFT_FORMAT;
 use crate::machine::{Clock, Machine};
-use pontoon_proto::format::LEFT_FORMAT;
 use pontoon_proto::id::{
     FunctionId, NodeBoot, NodeId, RegionId, RequestId, TenantId, VersionId, WorkerId,
 };

@@ -2,8 +2,8 @@
 
 use super::script::{Ask, World, at, session, version, worker};
 use crate::directory::command::{Command, EndReason, Reply};
+use crate::format::TURNS_FORMAT;
 use crate::machine::{Machine, reborn};
-use pontoon_proto::format::TURNS_FORMAT;
 use pontoon_proto::id::NodeBoot;
 use std::collections::BTreeSet;
 use std::time::Duration;
