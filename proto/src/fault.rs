@@ -279,7 +279,7 @@ impl Fault {
                 "worker_speaks_http1",
             ),
             Fault::SeveralRegions => (
-                "a key with one session needs a function in one region: see `pontoon version regions`",
+                "a key with one session needs a function in one region: see `pontoon version set --regions`",
                 Code::FailedPrecondition,
                 Client,
                 "several_regions",

@@ -68,10 +68,10 @@ const LAYOUTS: [(&str, Layout); 6] = [
 impl Layout {
     async fn create_versions(self, cluster: &Cluster) -> Vec<Function> {
         let policies = match self {
-            Self::Any | Self::Sessions => vec!["--any".to_owned()],
+            Self::Any | Self::Sessions => vec!["any".to_owned()],
             Self::VersionPerRegion => (0..REGIONS).map(region_name).collect(),
-            Self::Home | Self::HomeAllAddresses => vec!["--home".to_owned()],
-            Self::HomeAndShared => vec!["--home".to_owned(), "--any".to_owned()],
+            Self::Home | Self::HomeAllAddresses => vec!["home".to_owned()],
+            Self::HomeAndShared => vec!["home".to_owned(), "any".to_owned()],
         };
         let flags: &[&str] = match self {
             Self::Sessions => &["--slots", "8"],
@@ -83,7 +83,7 @@ impl Layout {
                 Some(first) => first.add_version(cluster, flags).await,
                 None => Function::create(cluster, "pool", flags).await,
             };
-            let restrict = ["version", "regions", &created.version, &policy];
+            let restrict = ["version", "set", &created.version, "--regions", &policy];
             cluster.admin(&restrict).await;
             versions.push(created);
         }

@@ -202,7 +202,13 @@ impl Scenario<'_> {
         self.world.sim.advance(random.millis(2_000..20_000)).await;
         self.world.trace("the old version is deactivated");
         self.world.count("rollouts");
-        let deactivate = ["version", "set-state", &self.function.version, "inactive"];
+        let deactivate = [
+            "version",
+            "set",
+            &self.function.version,
+            "--state",
+            "inactive",
+        ];
         while random
             .pick(&self.cluster.running())
             .try_admin(&deactivate)

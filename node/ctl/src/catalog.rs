@@ -1,7 +1,7 @@
 //! The arguments of `pontoon tenant`, `key`, `function`, `version`, `apply`, `catalog`, `publish` and `link`.
 
 use super::args::{ApiArgs, ListArgs, Output};
-use super::values::{count, duration, lifetime, rate, weight};
+use super::values::{count, lifetime, rate, weight};
 use super::version_flags::{Mutable, Policy};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
@@ -488,78 +488,6 @@ pub enum VersionVerb {
         #[command(flatten)]
         api: ApiArgs,
     },
-    // `Set` covers the hidden commands, which remain for existing scripts.
-    /// Names or renames a version; its id does not change.
-    #[command(hide = true)]
-    Rename(Rename),
-    /// Limits a version's new sessions on all nodes, or shows the limits if no flag is given.
-    ///
-    /// Limits without a flag keep their values. Resumed sessions are not limited.
-    #[command(hide = true)]
-    Limit {
-        /// Id, name or FUNCTION/NAME of the version.
-        id: String,
-        #[command(flatten)]
-        limit: LimitArgs,
-        /// Validate the request, but change nothing.
-        #[arg(long)]
-        dry_run: bool,
-        #[command(flatten)]
-        api: ApiArgs,
-    },
-    /// Sets the regions for a version's new sessions; open sessions are unaffected.
-    #[command(hide = true)]
-    Regions {
-        /// Id, name or FUNCTION/NAME of the version.
-        id: String,
-        /// Allowed regions, tried in this order.
-        #[arg(value_name = "REGION", required_unless_present_any = ["any", "home"])]
-        regions: Vec<String>,
-        /// Allow all regions: first that of the node that receives the call, then the nearest with a free
-        /// slot.
-        #[arg(long, conflicts_with_all = ["regions", "home"])]
-        any: bool,
-        /// Allow only the region of the node that receives the call.
-        #[arg(long, conflicts_with = "regions")]
-        home: bool,
-        /// Validate the request, but change nothing.
-        #[arg(long)]
-        dry_run: bool,
-        #[command(flatten)]
-        api: ApiArgs,
-    },
-    /// Sets how long a version's sessions keep their slots after their clients disconnect.
-    ///
-    /// After that, a session can still be resumed until another call needs its slot, for up to 10 minutes.
-    #[command(hide = true)]
-    Protect {
-        /// Id, name or FUNCTION/NAME of the version.
-        id: String,
-        /// Duration, for example 5s; with 0s, a slot is released as soon as another call needs it.
-        #[arg(value_name = "DURATION", value_parser = duration)]
-        time: Duration,
-        /// Validate the request, but change nothing.
-        #[arg(long)]
-        dry_run: bool,
-        #[command(flatten)]
-        api: ApiArgs,
-    },
-    /// Sets how long an unreachable worker of a version keeps its sessions and streams.
-    ///
-    /// It applies to attached workers within seconds. A worker that is already unreachable keeps its deadline.
-    #[command(hide = true)]
-    Grace {
-        /// Id, name or FUNCTION/NAME of the version.
-        id: String,
-        /// Time from the last byte received, 5s to 1h, for example 60s.
-        #[arg(value_name = "DURATION", value_parser = duration)]
-        time: Duration,
-        /// Validate the request, but change nothing.
-        #[arg(long)]
-        dry_run: bool,
-        #[command(flatten)]
-        api: ApiArgs,
-    },
     /// Lists all versions.
     List {
         /// Show only versions of this function.
@@ -572,20 +500,6 @@ pub enum VersionVerb {
     Delete {
         /// Id, name or FUNCTION/NAME of the version.
         id: String,
-        /// Validate the request, but change nothing.
-        #[arg(long)]
-        dry_run: bool,
-        #[command(flatten)]
-        api: ApiArgs,
-    },
-    /// Activates or deactivates a version; open sessions continue.
-    #[command(hide = true)]
-    SetState {
-        /// Id, name or FUNCTION/NAME of the version.
-        id: String,
-        /// The new state.
-        #[arg(value_enum)]
-        state: VersionState,
         /// Validate the request, but change nothing.
         #[arg(long)]
         dry_run: bool,

@@ -79,15 +79,3 @@ pub(super) async fn delete_version(id: String, dry_run: bool, api: ApiArgs) -> C
     note_dry_run(dry_run, "delete this version");
     Ok(show(api.output, &version, VERSION))
 }
-
-pub(super) async fn rename_version(of: Rename) -> CommandResult {
-    let mut client = client::connect_for_write(&of.api).await?;
-    let request = pb::RenameRequest {
-        id: of.name,
-        name: of.to,
-        dry_run: of.dry_run,
-    };
-    let version = into_reply(&of.api, client.rename_version(request).await)?;
-    note_dry_run(of.dry_run, "rename this version");
-    Ok(show(of.api.output, &version, VERSION))
-}

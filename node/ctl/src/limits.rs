@@ -1,11 +1,10 @@
-//! Commands that show and set the limits of tenants and versions.
+//! Commands that show and set the limits of tenants.
 
 use super::client;
 use super::nouns::{ApiArgs, LimitArgs};
 use super::pages;
 use super::reply::{CommandResult, TENANT, into_reply, not_found, note_dry_run};
 use super::table::show;
-use super::version_flags::VERSION;
 use pontoon_proto::admin as pb;
 
 /// Changes the limits of a tenant, or shows them if no flag is given.
@@ -35,36 +34,6 @@ pub(super) async fn tenant(
     let tenant = into_reply(&api, client.set_tenant_limit(request).await)?;
     note_dry_run(dry_run, "change the limits of this tenant");
     Ok(show(api.output, &tenant, TENANT))
-}
-
-/// Changes the limits of a version, or shows them if no flag is given.
-pub(super) async fn version(
-    id: String,
-    limit: LimitArgs,
-    dry_run: bool,
-    api: ApiArgs,
-) -> CommandResult {
-    let mut client = client::connect_for_write(&api).await?;
-    let Some(change) = change(limit) else {
-        let all = pages::versions(&mut client, pb::ListVersionsRequest::default());
-        let reply = into_reply(&api, all.await)?;
-        let found = reply
-            .iter()
-            .find(|one| one.id == id || format!("{}/{}", one.function, one.name) == id);
-        let mut named = reply.iter().filter(|one| one.name == id);
-        let found = found.or_else(|| named.next().filter(|_| named.next().is_none()));
-        let ids = reply.iter().map(|one| one.id.as_str());
-        let found = found.ok_or_else(|| not_found("version", &id, ids))?;
-        return Ok(show(api.output, found, VERSION));
-    };
-    let request = pb::SetVersionLimitRequest {
-        id,
-        change: Some(change),
-        dry_run,
-    };
-    let version = into_reply(&api, client.set_version_limit(request).await)?;
-    note_dry_run(dry_run, "change the limits of this version");
-    Ok(show(api.output, &version, VERSION))
 }
 
 /// The change that the flags ask for; `None` without flags.

@@ -303,7 +303,6 @@ pub enum NodeVerb {
     /// Lists all nodes, and whether the queried node can reach them.
     List(ListArgs),
     /// Shows one node.
-    #[command(alias = "describe")]
     Show {
         /// Name of the node.
         name: String,

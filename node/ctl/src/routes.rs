@@ -1,4 +1,4 @@
-//! Commands that change routing: the weights of a function's versions, its aliases and shares, and a version's regions.
+//! Commands that change routing: the weights of a function's versions, its aliases and its shares.
 
 use super::client::Client;
 use super::exit::CommandError;
@@ -6,7 +6,6 @@ use super::nouns::{ApiArgs, Share};
 use super::pages;
 use super::reply::{CommandResult, FUNCTION, into_reply, note, note_dry_run};
 use super::table::show;
-use super::version_flags::VERSION;
 use super::{client, names, unchanged};
 use pontoon_proto::admin as pb;
 
@@ -95,24 +94,4 @@ pub(super) async fn alias(
     let function = into_reply(&api, client.set_alias(request).await)?;
     note_dry_run(dry_run, "change the aliases of this function");
     Ok(show(api.output, &function, FUNCTION))
-}
-
-/// Sets the regions for a version's new sessions.
-pub(super) async fn regions(
-    id: String,
-    spill: &str,
-    regions: Vec<String>,
-    dry_run: bool,
-    api: ApiArgs,
-) -> CommandResult {
-    let request = pb::SetVersionRegionsRequest {
-        id,
-        spill: spill.into(),
-        regions,
-        dry_run,
-    };
-    let mut client = client::connect_for_write(&api).await?;
-    let version = into_reply(&api, client.set_version_regions(request).await)?;
-    note_dry_run(dry_run, "change the regions of this version");
-    Ok(show(api.output, &version, VERSION))
 }

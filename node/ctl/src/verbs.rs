@@ -5,7 +5,7 @@ use super::client;
 use super::exit::CommandError;
 use super::nouns::{
     ApiArgs, FunctionVerb, GroupVerb, KeyKind, KeyVerb, ListArgs, Noun, Output, TenantVerb,
-    VersionState, VersionVerb,
+    VersionVerb,
 };
 use super::pages;
 use super::reply::{CommandResult, FUNCTION, TENANT, into_reply, not_found, note, note_dry_run};
@@ -18,7 +18,6 @@ use super::{
 use pontoon_net::{clock, random};
 use pontoon_proto::admin as pb;
 use pontoon_proto::key::{self, KeyClass};
-use std::time::Duration;
 
 const VERSION_SHORT: &[&str] = &[
     "id",
@@ -429,12 +428,6 @@ async fn version(verb: VersionVerb) -> CommandResult {
             let reply = into_reply(&api, pages::versions(&mut client, request).await)?;
             Ok(list_short(api.output, &reply, VERSION_SHORT, VERSION))
         }
-        VersionVerb::Limit {
-            id,
-            limit,
-            dry_run,
-            api,
-        } => limits::version(id, limit, dry_run, api).await,
         VersionVerb::Set(options) => super::policy::set(options).await,
         VersionVerb::ForgetModel {
             id,
@@ -442,98 +435,10 @@ async fn version(verb: VersionVerb) -> CommandResult {
             dry_run,
             api,
         } => super::policy::forget_model(pb::ForgetModelRequest { id, model, dry_run }, api).await,
-        VersionVerb::Rename(of) => entities::rename_version(of).await,
         VersionVerb::Delete { id, dry_run, api } => {
             entities::delete_version(id, dry_run, api).await
         }
-        VersionVerb::Regions {
-            id,
-            regions,
-            any,
-            home,
-            dry_run,
-            api,
-        } => {
-            let spill = match (any, home) {
-                (true, _) => "any",
-                (_, true) => "home",
-                _ => "only",
-            };
-            routes::regions(id, spill, regions, dry_run, api).await
-        }
-        VersionVerb::Protect {
-            id,
-            time,
-            dry_run,
-            api,
-        } => set_protect(id, time, dry_run, api).await,
-        VersionVerb::Grace {
-            id,
-            time,
-            dry_run,
-            api,
-        } => set_grace(id, time, dry_run, api).await,
-        VersionVerb::SetState {
-            id,
-            state,
-            dry_run,
-            api,
-        } => {
-            let state = match state {
-                VersionState::Active => "active",
-                VersionState::Inactive => "inactive",
-            };
-            let request = pb::SetVersionStateRequest {
-                id,
-                state: state.into(),
-                dry_run,
-            };
-            let mut client = client::connect_for_write(&api).await?;
-            let unchanged = match state {
-                "inactive" => unchanged::deactivate(&mut client, &request.id).await,
-                _ => None,
-            };
-            let version = into_reply(&api, client.set_version_state(request).await)?;
-            unchanged.inspect(|text| note(text));
-            routes::note_unweighted(&api, &mut client, &version).await?;
-            note_dry_run(dry_run, &format!("make this version {state}"));
-            Ok(show(api.output, &version, VERSION))
-        }
     }
-}
-
-async fn set_protect(
-    id: String,
-    time: Duration,
-    dry_run: bool,
-    api: ApiArgs,
-) -> Result<String, CommandError> {
-    let request = pb::SetVersionProtectRequest {
-        id,
-        protect_ms: time.as_millis() as u64,
-        dry_run,
-    };
-    let mut client = client::connect_for_write(&api).await?;
-    let version = into_reply(&api, client.set_version_protect(request).await)?;
-    note_dry_run(dry_run, "change the protection of this version");
-    Ok(show(api.output, &version, VERSION))
-}
-
-async fn set_grace(
-    id: String,
-    time: Duration,
-    dry_run: bool,
-    api: ApiArgs,
-) -> Result<String, CommandError> {
-    let request = pb::SetVersionGraceRequest {
-        id,
-        grace_ms: time.as_millis() as u64,
-        dry_run,
-    };
-    let mut client = client::connect_for_write(&api).await?;
-    let version = into_reply(&api, client.set_version_grace(request).await)?;
-    note_dry_run(dry_run, "change the grace period of this version");
-    Ok(show(api.output, &version, VERSION))
 }
 
 /// Whether a client key may call an `--api openai` version. It is only for a hint, so it reads one page of each list.

@@ -248,7 +248,7 @@ mod tests {
         ),
         (
             Fault::SeveralRegions,
-            "a key with one session needs a function in one region: see `pontoon version regions`",
+            "a key with one session needs a function in one region: see `pontoon version set --regions`",
             9,
             400,
         ),

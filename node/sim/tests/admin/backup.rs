@@ -33,9 +33,9 @@ impl Export {
         let function = Function::create(&cluster, "acme", &["--slots", "8"]).await;
         node.admin(&["tenant", "limit", "acme", "--sessions", "7"])
             .await;
-        node.admin(&["version", "limit", &function.version, "--rate", "50"])
+        node.admin(&["version", "set", &function.version, "--rate", "50"])
             .await;
-        node.admin(&["version", "regions", &function.version, "eu"])
+        node.admin(&["version", "set", &function.version, "--regions", "eu"])
             .await;
         let (revoked, id) = create_key(&node, &["client", "--tenant", "acme"]).await;
         node.admin(&["key", "revoke", &id]).await;

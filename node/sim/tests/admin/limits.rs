@@ -54,7 +54,7 @@ fn c_err_8_rate_limit_applies_across_regions() {
         let (function, _) = deploy(&cluster).await;
         let set = [
             "version",
-            "limit",
+            "set",
             &function.version,
             "--rate",
             "2",
@@ -91,7 +91,7 @@ fn c_err_8_exhausted_rate_limit_rejects_new_sessions_but_not_resumes() {
         cluster
             .admin(&[
                 "version",
-                "limit",
+                "set",
                 &function.version,
                 "--rate",
                 "0.001",
@@ -127,7 +127,7 @@ fn c_err_8_exhausted_rate_limit_rejects_new_sessions_but_not_resumes() {
         cluster
             .admin(&[
                 "version",
-                "limit",
+                "set",
                 &function.version,
                 "--rate",
                 "10000",
@@ -205,11 +205,11 @@ fn c_err_8_call_without_version_is_rejected_only_if_all_versions_are_exhausted()
         let (function, _) = deploy(&cluster).await;
         let without_workers = function.add_version(&cluster, &[]).await.version;
         open(&sim, &node, &function).await.expect("no limit");
-        node.admin(&["version", "limit", &function.version, "--sessions", "1"])
+        node.admin(&["version", "set", &function.version, "--sessions", "1"])
             .await;
         node.admin(&[
             "version",
-            "limit",
+            "set",
             &without_workers,
             "--rate",
             "0.001",

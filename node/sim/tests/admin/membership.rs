@@ -258,10 +258,10 @@ fn o_reg_1_removal_of_a_region_names_what_depends_on_it() {
         let function = Function::create(&cluster, "sums", &["--window", "10m"]).await;
         node.admin(&[
             "version",
-            "regions",
+            "set",
             &function.version,
-            "eu-central",
-            "us-west",
+            "--regions",
+            "eu-central,us-west",
         ])
         .await;
         let sidecar = Sidecar::attach(&cluster, &function, "gpu", "eu-central", &[]).await;
@@ -310,10 +310,10 @@ fn o_reg_1_removal_of_a_region_names_what_depends_on_it() {
         assert!(!health().await.contains("survive region"));
         node.admin(&[
             "version",
-            "regions",
+            "set",
             &function.version,
-            "eu-central",
-            "us-west",
+            "--regions",
+            "eu-central,us-west",
         ])
         .await;
         let client = Client::new(&sim);

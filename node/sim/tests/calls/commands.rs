@@ -58,7 +58,7 @@ fn o_rev_1_withdrawal_without_effect_is_reported_with_alternatives() {
             (&["key", "revoke", &leaked.id], &function.key_id),
             (&["tenant", "suspend", "guest"], "partner"),
             (
-                &["version", "set-state", &function.version, "inactive"],
+                &["version", "set", &function.version, "--state", "inactive"],
                 &spare.version,
             ),
         ] {

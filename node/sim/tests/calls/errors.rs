@@ -218,7 +218,7 @@ fn c_err_5_unknown_foreign_or_inactive_function_is_not_found() {
             assert_rejected(&fixture, &headers, Code::NotFound, NO_FUNCTION).await;
         }
         fixture
-            .admin(&["version", "set-state", &own.version, "inactive"])
+            .admin(&["version", "set", &own.version, "--state", "inactive"])
             .await;
         for headers in [own.headers(&[]), any_version(&own, &[])] {
             assert_rejected(&fixture, &headers, Code::NotFound, NO_FUNCTION).await;

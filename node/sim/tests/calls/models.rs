@@ -646,7 +646,7 @@ fn o_sta_1_status_omits_what_calls_cannot_reach() {
 
         for version in [&old.version, &new.version] {
             fixture
-                .admin(&["version", "set-state", version, "inactive"])
+                .admin(&["version", "set", version, "--state", "inactive"])
                 .await;
         }
         let status = fixture.nodes[0]

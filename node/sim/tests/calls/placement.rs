@@ -119,9 +119,9 @@ async fn two_regions(sim: &Sim) -> (Fixture, Function, [Sidecar; 2]) {
     (fixture, function, [east, west])
 }
 
-async fn set_regions(fixture: &Fixture, function: &Function, arguments: &[&str]) {
+async fn set_regions(fixture: &Fixture, function: &Function, regions: &str) {
     fixture
-        .admin(&[&["version", "regions", &function.version], arguments].concat())
+        .admin(&["version", "set", &function.version, "--regions", regions])
         .await;
 }
 
@@ -152,12 +152,12 @@ fn h_26_c_err_7_session_opens_only_in_allowed_regions() {
         };
         assert_opens_at(EAST, &east).await;
 
-        set_regions(&fixture, &function, &["us-west", "eu-central"]).await;
+        set_regions(&fixture, &function, "us-west,eu-central").await;
         for node in [EAST, WEST, EUROPE] {
             assert_opens_at(node, &west).await;
         }
 
-        set_regions(&fixture, &function, &["--home"]).await;
+        set_regions(&fixture, &function, "home").await;
         assert_opens_at(WEST, &west).await;
         assert_opens_at(EAST, &east).await;
         let late = fixture
@@ -172,7 +172,7 @@ fn h_26_c_err_7_session_opens_only_in_allowed_regions() {
 fn h_26_region_policy_moves_queued_opens_and_no_session() {
     run(async |sim| {
         let (fixture, function, _) = two_regions(&sim).await;
-        set_regions(&fixture, &function, &["--home"]).await;
+        set_regions(&fixture, &function, "home").await;
         let bound = fixture.open(EAST, &function.headers(&[])).await.id();
         let connection = fixture.connect(EUROPE).await;
         let queued = connection.sum(&function.headers(&[]), 1);
@@ -181,7 +181,7 @@ fn h_26_region_policy_moves_queued_opens_and_no_session() {
             "eu-central"
         );
 
-        set_regions(&fixture, &function, &["us-west"]).await;
+        set_regions(&fixture, &function, "us-west").await;
         let served = tokio::time::timeout(secs(1), queued).await;
         assert_eq!(served.expect("a response").worker(), "west");
         let resumed = connection

@@ -165,7 +165,7 @@ fn k_slot_1_open_without_version_takes_slot_of_any_version() {
         let mut waiting = Open::start(&fixture, 0, &headers).await;
         let inactive = text(&fixture.await_sessions("queued", 1).await[0]["version_id"]);
         fixture
-            .admin(&["version", "set-state", &inactive, "inactive"])
+            .admin(&["version", "set", &inactive, "--state", "inactive"])
             .await;
         let bound = fixture.await_sessions("bound", 2).await;
         let ending = bound

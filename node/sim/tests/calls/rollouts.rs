@@ -6,17 +6,17 @@ use serde_json::json;
 
 /// `OLD` and `NEW` are the versions, and `KEY` is the old one's worker key.
 const COMMANDS: [&[&str]; 7] = [
-    &["version set-state OLD inactive"],
+    &["version set OLD --state inactive"],
     &[
-        "version set-state NEW inactive",
+        "version set NEW --state inactive",
         "version set OLD --state inactive",
     ],
     &["function weigh app NEW=100"],
     &[
         "function weigh app NEW=100",
-        "version set-state OLD inactive",
+        "version set OLD --state inactive",
     ],
-    &["version regions OLD us"],
+    &["version set OLD --regions us"],
     &["worker drain old"],
     &["key revoke KEY"],
 ];

@@ -25,7 +25,7 @@ fn c_nam_1_racing_callers_of_all_regions_get_one_session_despite_weights() {
         let second = first.add_version(&fixture.cluster, &ROOMS).await;
         for (version, name) in [(&first, "first"), (&second, "second")] {
             fixture
-                .admin(&["version", "regions", &version.version, "us-west"])
+                .admin(&["version", "set", &version.version, "--regions", "us-west"])
                 .await;
             App::attach_in(&fixture, version, name, "us-west").await;
         }

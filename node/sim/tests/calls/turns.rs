@@ -204,7 +204,7 @@ fn c_que_3_a_timeout_in_the_queue_has_its_reason_in_a_header_and_in_the_log() {
                 "{log}"
             );
             fixture
-                .admin(&["version", "regions", &function.version, "us"])
+                .admin(&["version", "set", &function.version, "--regions", "us"])
                 .await;
             assert_reason(&call().await, "no worker in the allowed regions");
         });

@@ -351,7 +351,7 @@ fn c_loc_1_keeps_the_session_of_a_function_that_was_stateless_at_its_start() {
         assert!(late.add(1).await.is_ok());
         let _sidecar = fixture.attach(&new, "new").await;
         fixture
-            .admin(&["version", "set-state", &old.version, "inactive"])
+            .admin(&["version", "set", &old.version, "--state", "inactive"])
             .await;
         sim.advance(secs(1)).await;
         assert_eq!(local.add(40).await.sum(), 40);

@@ -198,8 +198,9 @@ fn k_crd_1_call_keeps_its_lease_after_its_version_is_deactivated() {
             .await;
         let deactivate = [
             "version",
-            "set-state",
+            "set",
             &stateless.function.version,
+            "--state",
             "inactive",
         ];
         stateless.entry().admin(&deactivate).await;

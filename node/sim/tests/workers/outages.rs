@@ -174,7 +174,10 @@ fn version_grace_validates_its_value_and_applies_to_attached_workers() {
                 "--grace",
                 wrong,
             ];
-            for command in [&create[..], &["version", "grace", &function.version, wrong]] {
+            for command in [
+                &create[..],
+                &["version", "set", &function.version, "--grace", wrong],
+            ] {
                 let error = format!("{:?}", node.try_admin(command).await.unwrap_err());
                 assert!(error.contains("between 5s and 3600s"), "{error}");
             }
@@ -184,7 +187,7 @@ fn version_grace_validates_its_value_and_applies_to_attached_workers() {
         assert_eq!(versions[0]["policy"]["grace_ms"], 9_000);
 
         let changed = node
-            .admin(&["version", "grace", &function.version, "20s"])
+            .admin(&["version", "set", &function.version, "--grace", "20s"])
             .await;
         assert_eq!(changed["policy"]["grace_ms"], 20_000);
         sim.advance(secs(3)).await;

@@ -343,7 +343,7 @@ fn c_pin_4_c_err_16_connections_with_a_one_session_key_share_the_session() {
         return;
     };
     let function = Function::create(cluster, "one-session", &["--slots", "1"]);
-    cluster.ask(&["version", "regions", &function.version, "us-east"]);
+    cluster.ask(&["version", "set", &function.version, "--regions", "us-east"]);
     let mut running = Vec::new();
     for number in 0..2 {
         let name = format!("one-session-{number}");
@@ -383,7 +383,7 @@ fn c_pin_4_c_err_16_connections_with_a_one_session_key_share_the_session() {
 
     // The client that opens the session may disconnect before it gets a worker.
     let another = function.beside(cluster, "one-session-race", &["--slots", "8"]);
-    cluster.ask(&["version", "regions", &another.version, "us-east"]);
+    cluster.ask(&["version", "set", &another.version, "--regions", "us-east"]);
     let (_server, address) = app("race", &logs).expect("Python");
     let _sidecar = attach(cluster, &another, "race", &address, &[]);
     for _ in 0..3 {
@@ -404,7 +404,7 @@ fn c_pin_4_c_err_16_connections_with_a_one_session_key_share_the_session() {
     }
 
     // If sessions may be in several regions, no single directory can identify the key's session.
-    cluster.ask(&["version", "regions", &function.version, "--any"]);
+    cluster.ask(&["version", "set", &function.version, "--regions", "any"]);
     let refused = exchange(
         node,
         "GET",
