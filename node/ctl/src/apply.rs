@@ -7,7 +7,6 @@ use super::reply::{CommandResult, into_reply, note};
 use super::table::{json, printable};
 use super::{client, file_io};
 use futures::stream;
-use pontoon_net::text;
 use pontoon_proto::admin as pb;
 
 /// The maximum size of a catalog file: about 200,000 keys.
@@ -19,8 +18,7 @@ const PART: usize = 128 << 10;
 pub(super) async fn apply(options: Apply) -> CommandResult {
     let api = &options.api;
     let name = options.file.display().to_string();
-    let file = file_io::read(&options.file, FILE_MAX, "split it by tenant")
-        .map(text::unmarked)
+    let file = file_io::read_text(&options.file, FILE_MAX, "split it by tenant")
         .map_err(|error| CommandError::new(Code::Usage, format!("cannot read {name}: {error}")))?;
     let lacks_consent = options.prune && !options.yes && !options.dry_run;
     let first = pb::ApplyCatalogPart {
@@ -30,10 +28,13 @@ pub(super) async fn apply(options: Apply) -> CommandResult {
     };
     let mut client = client::connect_for_write(api).await?;
     let mut send = async || {
-        let rest = file.chunks(PART).map(|file| pb::ApplyCatalogPart {
-            file: file.to_vec(),
-            ..Default::default()
-        });
+        let rest = file
+            .as_bytes()
+            .chunks(PART)
+            .map(|file| pb::ApplyCatalogPart {
+                file: file.to_vec(),
+                ..Default::default()
+            });
         let parts: Vec<_> = [first.clone()].into_iter().chain(rest).collect();
         into_reply(api, client.apply_catalog(stream::iter(parts)).await).map_err(|mut failure| {
             if failure.code == Code::Unreachable && !first.dry_run {

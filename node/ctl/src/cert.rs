@@ -12,7 +12,7 @@ use super::{file_io, renew};
 use pontoon_net::clock;
 use pontoon_net::text;
 use pontoon_net::tls::make::{self, Authority, Pair, Validity};
-use pontoon_net::tls::{explain, node_name};
+use pontoon_net::tls::node_name;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -144,7 +144,7 @@ fn ca(out: &Path, cluster: &str, days: u64, force: bool) -> Result<String, Error
          \x20 {}  private key; keep it secret: it can issue certificates for nodes\n\n\
          Next, for each node:\n\
          \x20 pontoon cert node --ca {} --name NAME --out DIR\n",
-        explain::date(span.until),
+        clock::date(span.until),
         cert.display(),
         key.display(),
         out.display(),
@@ -187,7 +187,7 @@ fn node(
          key_file = {}\n",
         own,
         names.join(", "),
-        explain::date(span.until),
+        clock::date(span.until),
         out.join(NODE_KEY).display(),
         authority.cluster,
         quoted(&ca_cert),

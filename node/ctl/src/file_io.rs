@@ -1,6 +1,7 @@
 //! File input and output for CLI commands: size-limited reads, and atomic writes. The path `-` means standard input or output.
 
 use pontoon_net::host::atomic_file;
+use pontoon_net::text;
 use std::fs;
 use std::io::{self, Read, Write as _};
 use std::path::Path;
@@ -23,6 +24,12 @@ pub(super) fn read(path: &Path, max: usize, advice: &str) -> io::Result<Vec<u8>>
     let mut content = Vec::new();
     let length = source.take(max as u64 + 1).read_to_end(&mut content)?;
     (length <= max).then_some(content).ok_or_else(too_large)
+}
+
+/// As [`read`], for a text file.
+pub(super) fn read_text(path: &Path, max: usize, advice: &str) -> io::Result<String> {
+    let bytes = read(path, max, advice)?;
+    Ok(text::decode(&bytes).map_err(io::Error::other)?.into_owned())
 }
 
 /// Writes to standard output, or a file as [`write()`] does.

@@ -52,7 +52,7 @@ fn render(
 ) -> String {
     let mut text = format!("URL          {}\n", printable(&status.url));
     if let expiry @ 1.. = status.certificate_expires_unix {
-        let date = &clock::utc(expiry)[..10];
+        let date = clock::date(expiry);
         let _infallible = match expiry.checked_sub(now) {
             Some(left) => writeln!(
                 text,

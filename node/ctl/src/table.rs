@@ -133,18 +133,8 @@ pub(super) fn printable(text: &str) -> String {
 /// Breaks a text that begins at column `indent` into lines that end at `width`, and indents the later ones.
 pub(super) fn wrap(text: &str, indent: usize, width: usize) -> String {
     let room = width.saturating_sub(indent).max(FREE_TEXT_MIN);
-    let mut lines = Vec::new();
-    let mut rest = text;
-    while let Some((end, next)) = rest.char_indices().nth(room) {
-        let space = rest[..end + next.len_utf8()]
-            .rfind(' ')
-            .filter(|at| *at > 0);
-        let (line, later) = rest.split_at(space.unwrap_or(end));
-        lines.push(line);
-        rest = later.trim_start();
-    }
-    lines.push(rest);
-    lines.join(&format!("\n{:indent$}", ""))
+    let options = textwrap::Options::new(room).word_splitter(textwrap::WordSplitter::NoHyphenation);
+    textwrap::wrap(text, options).join(&format!("\n{:indent$}", ""))
 }
 
 fn align(lines: &[Vec<String>], wraps: bool) -> String {

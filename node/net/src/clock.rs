@@ -60,13 +60,20 @@ impl IdleTimer {
 
 /// Today's date in UTC, as `2026-11-24`.
 pub fn today() -> String {
-    utc(unix_seconds())[..10].to_owned()
+    date(unix_seconds())
 }
 
 /// Formats seconds since 1970 as an RFC 3339 time in UTC, such as 2026-12-20T23:45:00Z.
 pub fn utc(seconds: u64) -> String {
     let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
     Timestamp { seconds, nanos: 0 }.to_string()
+}
+
+/// The date of [`utc`], such as 2026-12-20.
+pub fn date(seconds: u64) -> String {
+    let mut time = utc(seconds);
+    time.truncate(time.find('T').unwrap_or(time.len()));
+    time
 }
 
 /// Reads an RFC 3339 date or time as seconds since 1970. Without an offset it is in UTC.

@@ -3,7 +3,7 @@
 use super::{Delegation, Settings, schedule};
 use pontoon_ctl::findings::Kind;
 use pontoon_net::clock;
-use pontoon_net::tls::explain::date;
+use pontoon_net::clock::date;
 use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_proto::admin as pb;
 use pontoon_proto::peer::Warning;

@@ -81,7 +81,7 @@ fn expiring(key: &Key, expiry: u64) -> pb::Warning {
         what: format!(
             "key {}{holder} is in use, and expires on {}",
             key.id,
-            &clock::utc(expiry)[..10]
+            clock::date(expiry)
         ),
         cure: format!(
             "replace it with one from `pontoon {command}`, and then revoke it with `pontoon key revoke`"

@@ -11,7 +11,7 @@ use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_net::{text, traces};
 use pontoon_proto::peer::Warning;
 use pontoon_raft::cluster::Cluster;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The options of `pontoon node`.
@@ -171,7 +171,7 @@ pub(super) fn layers(options: &Options) -> Result<Layers, ConfigError> {
     Ok(layers)
 }
 
-fn read(path: &PathBuf, key: &str) -> Result<String, ConfigError> {
-    std::fs::read_to_string(path)
+fn read(path: &Path, key: &str) -> Result<String, ConfigError> {
+    text::read_token(path)
         .map_err(|error| ConfigError(format!("{key}: cannot read {}: {error}", path.display())))
 }

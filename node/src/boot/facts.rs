@@ -14,7 +14,6 @@ use pontoon_net::clock;
 use pontoon_net::drain::{DrainControl, Draining, Stage};
 use pontoon_net::metrics::Histogram;
 use pontoon_net::tls::Certificate;
-use pontoon_net::tls::explain;
 use pontoon_proto::id::{NodeId, VersionId};
 use pontoon_proto::peer::{NodeState, node_state};
 use pontoon_proxy::auth::nvcf::Expiry;
@@ -182,10 +181,7 @@ fn trouble(parts: &Parts) -> impl Fn() -> Option<String> + Send + Sync + 'static
     move || {
         let expired = || {
             let until = tls.as_ref().filter(|tls| tls.has_expired())?.expiry().node;
-            Some(format!(
-                "its certificate expired on {}",
-                explain::date(until)
-            ))
+            Some(format!("its certificate expired on {}", clock::date(until)))
         };
         let stale = || old_format::trouble(&cluster).or_else(|| freshness.trouble());
         let token = || match authority.as_ref()?.expiry()? {

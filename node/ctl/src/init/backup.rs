@@ -66,7 +66,8 @@ impl Contents {
         let name = path.display();
         let bytes = file_io::read(path, FILE_MAX, "check that it is a backup")
             .map_err(|error| usage(format!("cannot read {name}: {error}")))?;
-        let bytes = text::unmarked(bytes);
+        // The checksum detects damage, and a truncated file may end within a character.
+        let json = text::decode(&bytes).unwrap_or_else(text::Damaged::into_text);
         // serde's messages may quote the file.
         let invalid = |error: serde_json::Error| {
             usage(if error.is_eof() {
@@ -79,13 +80,13 @@ impl Contents {
         };
         let Header {
             pontoon_backup: format,
-        } = serde_json::from_slice(&bytes).map_err(invalid)?;
+        } = serde_json::from_str(&json).map_err(invalid)?;
         if format > FORMAT {
             return Err(usage(format!(
                 "{name} has format {format}, and this release reads formats up to {FORMAT}: upgrade it"
             )));
         }
-        let file: File = serde_json::from_slice(&bytes).map_err(invalid)?;
+        let file: File = serde_json::from_str(&json).map_err(invalid)?;
         if file.sha256 != file.contents.checksum() {
             return Err(usage(format!(
                 "{name} was modified or is damaged: copy it again, or use an earlier backup"

@@ -18,7 +18,6 @@ use crate::target::{self, Contexts, Target};
 use pontoon_net::discovery::is_label;
 use pontoon_net::socket::TcpListener;
 use pontoon_net::{clock, text};
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
@@ -136,10 +135,7 @@ fn find_earlier(directory: &Path, contents: &Files) -> Result<Option<Earlier>, C
     let record = text::read(&directory.join(RECORD)).unwrap_or_default();
     let mut lines = record.lines();
     let is_same = |file: NamedFile| {
-        fs::read_to_string(directory.join(file.name()))
-            .ok()
-            .as_ref()
-            == contents.get(file.name())
+        text::read_token(&directory.join(file.name())).ok().as_ref() == contents.get(file.name())
     };
     if lines.next() != Some(&existing.name)
         || existing.data_dir != data_directory(directory)

@@ -265,7 +265,7 @@ fn read(path: &Path) -> Result<String, CommandError> {
     let text = if is_config {
         text::read(path)
     } else {
-        std::fs::read_to_string(path)
+        text::read_token(path)
     };
     text.map_err(|error| usage(format!("cannot read {}: {error}", path.display())))
 }

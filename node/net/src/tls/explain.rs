@@ -4,22 +4,11 @@
 //! address.
 
 use super::verify::{NotANode, list};
+use crate::clock::date;
 use rustls::{AlertDescription, CertificateError, Error};
 use std::io;
-use x509_parser::time::ASN1Time;
 
 const NO_PROTOCOL: &str = "the server does not offer this HTTP version: for HTTP/2 through nginx, add `http2` to its `listen`";
-
-/// Formats a time as a date, in UTC.
-pub fn date(unix_seconds: u64) -> String {
-    i64::try_from(unix_seconds)
-        .ok()
-        .and_then(|seconds| ASN1Time::from_timestamp(seconds).ok())
-        .map_or_else(
-            || format!("{unix_seconds} s after 1970"),
-            |time| time.to_datetime().date().to_string(),
-        )
-}
 
 /// Explains a failed read, write or handshake.
 pub(super) fn io(error: &io::Error) -> String {

@@ -62,7 +62,9 @@ impl<'a> ConfiguredFile<'a> {
             return Err(self.problem("is larger than 1 MiB: it is not a PEM file of certificates"));
         }
         let bytes = std::fs::read(self.path).map_err(|error| unreadable(&error))?;
-        let bytes = text::unmarked(bytes);
+        // The comments between PEM blocks may have any encoding.
+        let text = text::decode(&bytes).unwrap_or_else(text::Damaged::into_text);
+        let bytes = text.into_owned().into_bytes();
         if bytes.iter().all(u8::is_ascii_whitespace) {
             Err(self.problem("is empty: `pontoon cert` creates certificates"))
         } else {

@@ -4,6 +4,7 @@ use super::files::{ConfiguredFile, Files, Problem, names, seconds};
 use super::renewal::{Configured, Renewal, RenewalStatus};
 use super::verify::{CallerVerifier, Rule, ServerVerifier, list};
 use super::{Expiry, explain, node_name};
+use crate::clock;
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -196,13 +197,13 @@ pub(super) fn check_validity(
     if ends < now {
         return Err(cert.problem(format!(
             "expired on {}: issue a new certificate (`pontoon cert node --force` does that for the cluster's own CA)",
-            explain::date(ends)
+            clock::date(ends)
         )));
     }
     if starts > now {
         return Err(cert.problem(format!(
             "is not valid before {}: check this machine's clock",
-            explain::date(starts)
+            clock::date(starts)
         )));
     }
     Ok(ends)

@@ -7,7 +7,7 @@
 use super::dial::Trust;
 use super::frontend::FrontendTls;
 use super::renewal::RenewalStatus;
-use super::{Problem, Tls, explain};
+use super::{Problem, Tls};
 use crate::clock;
 use crate::fingerprint::Fingerprint;
 use crate::platform::{self, Hangups};
@@ -180,7 +180,7 @@ async fn read<R: Reload>(source: &R, logged: Option<Problem>) -> Option<Problem>
             let what = R::RELOADED;
             match source.expiries().first() {
                 Some((_, ends)) => {
-                    let until = explain::date(*ends);
+                    let until = clock::date(*ends);
                     tracing::info!(until, "{what}; existing connections are not affected");
                 }
                 None => tracing::info!("{what}; existing connections are not affected"),
@@ -202,7 +202,7 @@ async fn read<R: Reload>(source: &R, logged: Option<Problem>) -> Option<Problem>
 /// The warnings about certificates that expire soon or have expired; a text changes once a day.
 fn warnings(certificates: Vec<(&'static str, u64)>, now: u64) -> Vec<String> {
     let warnings = certificates.into_iter().filter_map(|(what, ends)| {
-        let date = explain::date(ends);
+        let date = clock::date(ends);
         if ends <= now {
             return Some(format!(
                 "{what} expired on {date}, and new connections fail: replace the file; no restart \

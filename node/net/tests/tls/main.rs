@@ -155,7 +155,7 @@ fn o_cfg_1_expired_or_not_yet_valid_certificate_is_rejected() {
     };
     let over = at(now - 90_000, now - 60);
     assert!(
-        over.contains(&format!("expired on {}", explain::date(now - 60))),
+        over.contains(&format!("expired on {}", clock::date(now - 60))),
         "{over}"
     );
     let early = at(now + 90_000, now + 180_000);

@@ -164,7 +164,8 @@ pub(super) fn within_bounds(trailers: HeaderMap) -> HeaderMap {
 /// over HTTP/2, "Responses").
 pub(crate) fn grpc_status(to: &mut HeaderMap, code: u8, message: &str) {
     to.insert("grpc-status", HeaderValue::from(u16::from(code)));
-    if let Ok(message) = HeaderValue::from_str(&headers::percent_encoded(message)) {
+    let message = percent_encoding::utf8_percent_encode(message, headers::ESCAPED).to_string();
+    if let Ok(message) = HeaderValue::try_from(message) {
         to.insert("grpc-message", message);
     }
 }

@@ -2,11 +2,11 @@
 //! equal catalogs give equal files.
 
 use super::fields::{Record, own_functions};
-use super::table::quoted;
 use pontoon_proto::id::{KeyId, TenantId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Function, KeyKind};
 use std::collections::BTreeMap;
+use toml_writer::ToTomlKey as _;
 use uuid::Uuid;
 
 /// The file of one tenant, or of all tenants and the operators' keys.
@@ -39,7 +39,7 @@ pub(super) fn show(catalog: &Catalog, only: Option<TenantId>) -> String {
             .push(Record::Trust(tenant, party.clone()));
     }
     for tenant in tenants {
-        let path = format!("tenants.{}", quoted(&tenant.name));
+        let path = format!("tenants.{}", tenant.name.to_toml_key());
         writer.table(&format!("[{path}]"), &Record::Tenant(tenant.id), false);
         let mut functions: Vec<_> = catalog.functions_of(tenant.id).collect();
         functions.sort_by_key(|function| &function.name);
@@ -90,7 +90,7 @@ impl Writer<'_> {
         let key = if is_by_id {
             function.id.to_string()
         } else {
-            quoted(&function.name)
+            function.name.to_toml_key()
         };
         let path = format!("{tenant_path}.functions.{key}");
         self.table(
@@ -101,7 +101,7 @@ impl Writer<'_> {
         let key = |id| {
             catalog
                 .version_name(id)
-                .map_or_else(|| id.to_string(), quoted)
+                .map_or_else(|| id.to_string(), str::to_toml_key)
         };
         let versions: BTreeMap<_, _> = catalog
             .versions_of(function.id)

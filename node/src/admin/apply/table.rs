@@ -6,6 +6,7 @@ use pontoon_proto::admin as pb;
 use pontoon_proto::key;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
+use toml_writer::ToTomlKey as _;
 
 /// The maximum number of errors in a response.
 const ERRORS_MAX: usize = 100;
@@ -62,8 +63,8 @@ impl Place {
     fn path_of(&self, key: &str) -> String {
         match (self.path.as_str(), key) {
             (path, "") => path.to_owned(),
-            ("", key) => quoted(short(key)),
-            (path, key) => format!("{path}.{}", quoted(short(key))),
+            ("", key) => short(key).to_toml_key(),
+            (path, key) => format!("{path}.{}", short(key).to_toml_key()),
         }
     }
 }
@@ -71,19 +72,6 @@ impl Place {
 /// Truncates a key or text, which can be as long as the file. Each error has a copy of its table's path.
 fn short(text: &str) -> &str {
     &text[..text.floor_char_boundary(300)]
-}
-
-/// A key as TOML needs it. JSON's strings are valid in TOML.
-pub(super) fn quoted(key: &str) -> String {
-    if !key.is_empty()
-        && key
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-    {
-        key.to_owned()
-    } else {
-        serde_json::Value::from(key).to_string()
-    }
 }
 
 /// The first errors in the order of the file, with their lines.
@@ -297,7 +285,7 @@ impl<'a> Table<'a> {
         let mut entries: Vec<_> = entries.iter().collect();
         entries.sort_by_key(|(name, _)| name.span().start);
         let each = entries.into_iter().filter_map(|(name, value)| {
-            let path = format!("{path}.{}", quoted(short(name.get_ref())));
+            let path = format!("{path}.{}", short(name.get_ref()).to_toml_key());
             self.nested(value, path, name.span().start, |table| {
                 read(name.get_ref(), table)
             })

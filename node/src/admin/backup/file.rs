@@ -3,12 +3,14 @@
 //! Limits, policies and similar values use the catalog's own types, whose form never changes. Other settings are fields beside
 //! them. Regions appear by name, because their numbers differ between clusters. A new field needs a new [`FORMAT`].
 
+use pontoon_net::text;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use pontoon_raft::catalog::command::VersionState;
 use pontoon_raft::catalog::command::{self, Limit, Limited, TrustRules, TrustedParty};
 use pontoon_raft::catalog::{Catalog, KeyHash, KeySpec, Model, Regions, VersionSpec, base_name};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The format that this build writes. It reads all earlier ones.
@@ -236,23 +238,14 @@ impl Export {
     /// Rejects a file of another kind by its first bytes, before the rest is received.
     pub(super) fn check_start(file: &[u8]) -> Result<(), Unusable> {
         match file.get(..START) {
-            Some(start) if !String::from_utf8_lossy(start).contains(MARK) => Err(Unusable::Foreign),
+            Some(start) if !decode(start).contains(MARK) => Err(Unusable::Foreign),
             _ => Ok(()),
         }
     }
 
     /// Parses a file, and checks that it is complete and unmodified.
     pub(super) fn read(file: &[u8]) -> Result<Export, Unusable> {
-        let text = match str::from_utf8(file) {
-            Ok(text) => text,
-            // Truncation may split a character.
-            Err(error) => match file.utf8_chunks().next().map_or("", |chunk| chunk.valid()) {
-                text if error.error_len().is_some() && text.contains(MARK) => {
-                    return Err(Unusable::Edited);
-                }
-                text => text,
-            },
-        };
+        let text = &*decode(file);
         let (_, rest) = text.split_once(MARK).ok_or(Unusable::Foreign)?;
         let (format, _) = rest.split_once(',').ok_or(Unusable::Truncated)?;
         match format.trim().parse() {
@@ -271,6 +264,17 @@ impl Export {
             return Err(Unusable::Foreign);
         }
         serde_json::from_str(text).map_err(Unusable::Malformed)
+    }
+}
+
+/// The text of a file, with the line ends that it was written with. The checksum detects invalid bytes, and a truncated file may
+/// end within a character.
+fn decode(file: &[u8]) -> Cow<'_, str> {
+    let text = text::decode(file).unwrap_or_else(text::Damaged::into_text);
+    if text.contains('\r') {
+        text.replace("\r\n", "\n").into()
+    } else {
+        text
     }
 }
 

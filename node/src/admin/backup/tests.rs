@@ -259,6 +259,18 @@ fn export_format_1_is_read_and_its_records_are_written_unchanged() {
 }
 
 #[test]
+fn export_is_read_as_windows_programs_save_it() {
+    let crlf = FIRST.replace('\n', "\r\n");
+    let marked = format!("\u{feff}{crlf}");
+    let utf16 = Vec::from_iter(marked.encode_utf16().flat_map(u16::to_le_bytes));
+    for file in [crlf.as_bytes(), marked.as_bytes(), &utf16] {
+        Export::check_start(file).unwrap();
+        assert_eq!(Export::read(file).unwrap(), exported(&full()));
+    }
+    assert!(Export::read(&utf16[..utf16.len() - 1]).is_err());
+}
+
+#[test]
 fn truncated_or_modified_files_are_rejected() {
     let whole = FIRST.trim_end().as_bytes();
     assert!(Export::read(whole).is_ok());

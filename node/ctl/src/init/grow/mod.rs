@@ -19,6 +19,7 @@ use crate::target::Target;
 use edit::Change;
 use pontoon_net::text;
 use pontoon_proto::admin as pb;
+use semver::Version;
 use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
@@ -90,15 +91,8 @@ async fn check_running(api: &ApiArgs, public_ip: IpAddr) -> Result<bool, Command
         .iter()
         .find(|node| node.name == own && node.standing != "removed");
     let build = node.map_or("", |node| &node.build);
-    let numbers = |version: &str| {
-        Vec::from_iter(
-            version
-                .split('.')
-                .map_while(|part| part.parse::<u32>().ok()),
-        )
-    };
     let current = env!("CARGO_PKG_VERSION");
-    if numbers(build) < numbers(current) {
+    if Version::parse(build).ok() < Version::parse(current).ok() {
         return Err(unchanged(&format!(
             "the running node is of the older release {}: upgrade it to {current}, restart it, and repeat this command",
             printable(build)
@@ -136,9 +130,7 @@ async fn replace(
 ) -> CommandResult {
     let path = directory.join("node.toml");
     let path = path.canonicalize().map_err(files::failed(&path))?;
-    let old = fs::read_to_string(&path)
-        .or_else(|_| text::read(&path))
-        .map_err(files::failed(&path))?;
+    let old = text::read(&path).map_err(files::failed(&path))?;
     let service = Service::new(directory, config)?;
     let staged = Staged::write(&path, new)?;
     let warnings = service

@@ -6,6 +6,7 @@ use http::header::{
     CONNECTION, CONTENT_LENGTH, DATE, HeaderName, HeaderValue, SEC_WEBSOCKET_PROTOCOL, SET_COOKIE,
     TRANSFER_ENCODING,
 };
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use pontoon_net::clock;
 use pontoon_proto::cookies::{self, COOKIE_NAME};
 use pontoon_proto::head::REQUEST_ID;
@@ -13,7 +14,6 @@ use pontoon_proto::id::RequestId;
 use pontoon_proto::protocols::Protocols;
 use std::borrow::Cow;
 use std::cell::RefCell;
-use std::fmt::Write as _;
 use std::time::Duration;
 use uuid::Uuid;
 
@@ -197,7 +197,7 @@ pub(crate) fn value(text: &str) -> Option<HeaderValue> {
             HeaderValue::from_str(&plain)
         })
     } else {
-        HeaderValue::from_str(&percent_encoded(text))
+        HeaderValue::from_str(&utf8_percent_encode(text, ESCAPED).to_string())
     };
     value.ok()
 }
@@ -209,25 +209,17 @@ pub const SUBJECT_RULE: &str = "must not start or end with whitespace, contain c
 pub fn is_unambiguous_subject(subject: &str) -> bool {
     let is_encoding = || {
         let decoded = percent_encoding::percent_decode_str(subject).decode_utf8();
-        decoded.is_ok_and(|other| !other.is_ascii() && percent_encoded(&other) == subject)
+        decoded.is_ok_and(|other| {
+            !other.is_ascii() && utf8_percent_encode(&other, ESCAPED).to_string() == subject
+        })
     };
     subject.trim() == subject
         && !subject.contains(char::is_control)
         && !(subject.contains('%') && is_encoding())
 }
 
-/// A text with the bytes outside of `0x20..=0x7e` and `%` itself percent-encoded.
-pub(crate) fn percent_encoded(text: &str) -> String {
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if (0x20..=0x7e).contains(&byte) && byte != b'%' {
-            encoded.push(char::from(byte));
-        } else {
-            let _infallible = write!(encoded, "%{byte:02X}");
-        }
-    }
-    encoded
-}
+/// The ASCII bytes that are percent-encoded in `grpc-message`, and in a header with non-ASCII text.
+pub(crate) const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
 /// Whether a body consists of gRPC's messages. gRPC-Web's doesn't count.
 pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {

@@ -138,9 +138,7 @@ impl Inner {
 }
 
 fn file_of(directory: &Path, day: u64) -> PathBuf {
-    directory
-        .join(&clock::utc(day * DAY)[..10])
-        .with_extension("pb")
+    directory.join(clock::date(day * DAY)).with_extension("pb")
 }
 
 /// Reads a day's file. A damaged one is renamed, so that it is not overwritten.
