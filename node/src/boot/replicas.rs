@@ -102,7 +102,8 @@ impl Directories for Replicas {
             return Err(KeyRejection::Key);
         }
         if !self.await_incarnation().await || self.freshness.stale().is_some() {
-            return Err(KeyRejection::Unavailable);
+            let reason = old_format::rejection(&self.cluster);
+            return Err(reason.map_or(KeyRejection::Unavailable, KeyRejection::NotServing));
         }
         if let Some(Ok(grant)) = self.grant(&self.cluster.catalog().state(), secret) {
             return Ok(grant);

@@ -9,7 +9,7 @@ use pontoon_proto::format::FORMAT;
 use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Output};
 
 const MEMBERS: [(&str, &str); 3] = [
     ("us-east-1", "us-east"),
@@ -67,8 +67,8 @@ impl Released {
         Call::send(&node.client, "/", &headers).response().0
     }
 
-    /// The exit code of `sidecar --check` with the cluster's worker key.
-    fn check_sidecar(&self, index: usize) -> Option<i32> {
+    /// Runs `sidecar --check` with the cluster's worker key.
+    fn check_sidecar(&self, index: usize) -> Output {
         let mut check = Command::new(binary());
         check
             .args([
@@ -86,7 +86,7 @@ impl Released {
                 "true",
             ])
             .env("PONTOON_WORKER_KEY", text(&self.saved, "worker_key"));
-        cli::finish(&mut check).status.code()
+        cli::finish(&mut check)
     }
 }
 
@@ -121,7 +121,9 @@ fn o_upg_1_nodes_serve_only_after_the_last_old_member_is_removed() {
     let health = cli::both(&cli::finish(&mut command(node, &["cluster", "health"])));
     assert!(health.contains("upgrade eu-central-1 and"), "{health}");
     assert_eq!(released.call_unknown_function(node), 503);
-    assert_eq!(released.check_sidecar(0), Some(69));
+    let checked = released.check_sidecar(0);
+    assert_eq!(checked.status.code(), Some(69));
+    assert!(cli::both(&checked).contains("stored format is too old"));
     let tenants = ask(node, &["tenant", "list"]);
     let error = cli::fail(1, &mut command(node, &["tenant", "create", "late"]));
     assert!(error.contains("needs format 12"), "{error}");
@@ -141,7 +143,7 @@ fn o_upg_1_nodes_serve_only_after_the_last_old_member_is_removed() {
         assert_eq!(ask(node, &["cluster", "show"])["format"], FORMAT);
         assert_eq!(released.call_unknown_function(node), 404);
     }
-    assert_eq!(released.check_sidecar(0), Some(0));
+    assert_eq!(released.check_sidecar(0).status.code(), Some(0));
     assert_eq!(ask(node, &["tenant", "list"]), tenants);
     ask(node, &["tenant", "create", "late"]);
 }

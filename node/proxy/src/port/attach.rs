@@ -204,6 +204,7 @@ async fn grant(directories: &dyn Directories, metadata: &MetadataMap) -> Result<
             Reason::VersionUnknown,
             "the version of this worker key does not exist".to_owned(),
         ),
+        KeyRejection::NotServing(reason) => unavailable(reason),
         KeyRejection::Unavailable => unavailable("the catalog did not respond"),
     })
 }

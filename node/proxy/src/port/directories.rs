@@ -44,6 +44,8 @@ pub enum KeyRejection {
     Version,
     /// The catalog is unavailable.
     Unavailable,
+    /// This node serves no sidecars for now, for this reason.
+    NotServing(&'static str),
 }
 
 /// No response: a proposal may or may not have been applied. All commands proposed here are idempotent, so callers retry.
