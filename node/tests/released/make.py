@@ -77,10 +77,10 @@ try:
     ask("tenant", "limit", acme, "--sessions", "50", "--rate", "20", "--burst", "40")
     chat = ask("function", "create", "chat", "--tenant", acme)["id"]
     first, second = (ask("version", "create", "--function", chat, "--slots", "4", "--window", "90s")["id"] for _ in "ab")
-    ask("version", "limit", first, "--sessions", "7")
-    ask("version", "regions", first, "us-east", "us-west")
+    ask("version", "set", first, "--sessions", "7")
+    ask("version", "set", first, "--regions", "us-east,us-west")
     ask("function", "weigh", chat, f"{first}=95", f"{second}=5")
-    ask("version", "set-state", second, "inactive")
+    ask("version", "set", second, "--state", "inactive")
     ask("function", "share", demo, "--tenant", acme)
     key = ask("key", "create", "--kind", "client", "--tenant", acme, "--subject", "a guest")
     ask("key", "create", "--kind", "worker", "--tenant", acme, "--version", first)
