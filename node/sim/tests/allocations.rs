@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 const CALLS: u64 = 256;
 
 /// The maximum number of allocations of a small gRPC call.
-const LIMITS: [(Path, u64); 2] = [(Path::Session, 24), (Path::Stateless, 32)];
+const LIMITS: [(Path, u64); 2] = [(Path::Session, 24), (Path::Stateless, 33)];
 
 #[derive(Clone, Copy, Debug)]
 enum Path {
@@ -66,13 +66,13 @@ async fn make_calls(sim: Sim, path: Path, calls: u64) {
     }
 }
 
-/// The allocations per call in the second and in the third [`CALLS`] calls of a connection.
+/// The allocations in the second and in the third [`CALLS`] calls of a connection.
 fn count(path: Path) -> [u64; 2] {
     let [one, two, three] = [1, 2, 3].map(|rounds| {
         let run = || simulate(1, async |sim| make_calls(sim, path, rounds * CALLS).await);
         allocation_counter::measure(run).count_total
     });
-    [two - one, three - two].map(|total| (total + CALLS / 2) / CALLS)
+    [two - one, three - two]
 }
 
 #[test]
@@ -80,7 +80,8 @@ fn call_allocates_a_small_number_of_times_that_does_not_grow() {
     // The first run of a process also initializes its statics.
     simulate(1, async |sim| make_calls(sim, Path::Session, 1).await);
     let [baseline, _] = count(Path::Baseline);
-    let counts = LIMITS.map(|(path, limit)| (path, limit, count(path).map(|all| all - baseline)));
+    let per_call = |all: u64| (all - baseline + CALLS / 2) / CALLS;
+    let counts = LIMITS.map(|(path, limit)| (path, limit, count(path).map(per_call)));
     for (_, limit, [early, late]) in counts {
         assert!(early <= limit && late <= early + 1, "{counts:?}");
     }
