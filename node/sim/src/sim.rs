@@ -216,12 +216,12 @@ impl Sim {
                 Ok(value) if waited <= limit => return value,
                 Ok(_) => panic!("{what}: only after {waited:?}, and the limit is {limit:?}"),
                 Err(error) if waited >= limit => panic!("{what}: not within {limit:?}: {error:?}"),
-                // Long waits poll less often, because each check costs real time.
+                // Long waits poll less often, because each check costs real time. A check that begins at the limit ends too late.
                 Err(_) => {
                     sleep(
                         (waited / 10)
                             .clamp(millis(10), millis(500))
-                            .min(limit - waited),
+                            .min((limit - waited) / 2 + millis(1)),
                     )
                     .await
                 }

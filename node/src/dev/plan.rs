@@ -458,7 +458,7 @@ mod tests {
         );
         assert_eq!(
             script,
-            "#!/bin/sh\nexec '/opt/my bin/pontoon' 'it'\\''s' -x \"$@\"\n"
+            "#!/bin/sh\nexec '/opt/my bin/pontoon' \"it's\" -x \"$@\"\n"
         );
     }
 }

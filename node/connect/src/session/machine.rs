@@ -331,7 +331,7 @@ mod tests {
                 &[Announce(id(2)), Admit(3, Ok(Some(id(2))))],
             ),
             (Call(4, Some(id(1))), &[lost(4)]),
-            (NotFound(id(2), KEY), &[Lose(id(2), Duration::from_secs(3))]),
+            (NotFound(id(2), KEY), &[Lose(id(2), Duration::from_secs(2))]),
             (LossReported(id(2)), &[]),
             (Call(5, None), &[Open]),
         ]);

@@ -34,7 +34,11 @@ fn o_tls_2_health_warns_if_only_some_nodes_advertise_the_name_of_the_cluster() {
         };
         first.set("advertise.worker", "GW.test:10086");
         cluster.start_all().await;
-        let health = second.command(&["cluster", "health"]).await.unwrap();
+        // A node learns with its next ping that the others are ready.
+        let is_healthy = async || second.command(&["cluster", "health"]).await.ok();
+        let health = sim
+            .within(secs(2), "the cluster is healthy", is_healthy)
+            .await;
         assert!(health.starts_with("healthy: 3 nodes"), "{health}");
         let warning = format!("name gw.test is advertise.worker at {},", first.name);
         assert_contains(&health, &[&warning]);

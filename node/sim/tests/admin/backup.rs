@@ -170,10 +170,7 @@ fn damaged_file_is_not_imported() {
         for (damaged, expected) in [
             (&*content.replace("acme", "evil"), "modified"),
             (&content[..content.len() / 2], "truncated"),
-            (
-                &content.replacen("export\": 1,", "export\": 9,", 1),
-                "upgrade",
-            ),
+            (&content.replacen("export\": ", "export\": 9", 1), "upgrade"),
             ("{\"tenants\": []}", "pontoon cluster export"),
             ("", "pontoon cluster export"),
         ] {

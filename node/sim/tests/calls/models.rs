@@ -407,6 +407,8 @@ fn c_mod_7_c_obj_1_ollamas_lists_cover_the_pool_and_requests_follow_their_model_
         assert_eq!(tags().await["worker"], "a");
         Llm::attach(&fixture, &llm, "b", &["both", "large"]).await;
         await_list(&fixture, &llm, &["both", "large", "small"]).await;
+        // The node adds a worker to its pool up to 50 ms after the previous one.
+        sim.advance(millis(100)).await;
         let mut names = Vec::from_iter(
             tags().await["models"]
                 .as_array()

@@ -4,7 +4,7 @@
 use crate::calls::support::{Fixture, Key, NO_SESSION, NO_WORKER, ONE_NODE, Reply, text};
 use futures::future::{BoxFuture, join_all};
 use pontoon_ctl::exit::Code;
-use pontoon_sim::{Cluster, Function, Sidecar, Sim, Worker, run, secs};
+use pontoon_sim::{Cluster, Function, Sidecar, Sim, Worker, millis, run, secs};
 use std::time::Duration;
 
 const DRAINING: &str = "draining (key)";
@@ -114,6 +114,8 @@ impl Service {
     }
 
     async fn assert_no_new_calls(&self) {
+        // A node refreshes its list of workers every 250 ms.
+        self.fixture.sim.advance(millis(250)).await;
         for reply in self.call_everywhere(&[("grpc-timeout", "300m")]).await {
             reply.assert_error(504, NO_WORKER);
         }

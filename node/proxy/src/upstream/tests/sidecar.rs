@@ -625,26 +625,24 @@ async fn k_att_2_a_message_that_comes_through_two_nodes_is_one_dial() {
     let entry = pontoon_net::socket::listen("a test", "127.0.0.1:0")
         .await
         .unwrap();
-    let message = |ticket: &str| NodeMessage {
-        message: Some(node_message::Message::OpenTunnel(OpenTunnel {
-            request_id: target.id.to_bytes().to_vec().into(),
-            generation: target.generation,
-            binding_index: target.binding.index,
-            slot: target.binding.slot,
+    let [one, two] = ["one", "two"].map(|ticket| {
+        let mut order = OpenTunnel {
             ticket: ticket.to_owned(),
             urls: vec![entry.local_addr().unwrap().to_string()],
-            worker_id: id.to_bytes().to_vec().into(),
-            ..OpenTunnel::default()
-        })),
-    };
-    let pass = async |node: &Node, ticket: &str| {
-        let sidecars = &node.port.sidecars;
-        sidecars.pass(id, message(ticket), None).await
+            ..crate::port::session_order(&target, false)
+        };
+        nodes[0].port.resumable(&mut order);
+        NodeMessage {
+            message: Some(node_message::Message::OpenTunnel(order)),
+        }
+    });
+    let pass = async |node: &Node, message: &NodeMessage| {
+        node.port.sidecars.pass(id, message.clone(), None).await
     };
     let mut open = Vec::new();
-    pass(&nodes[0], "one").await;
+    pass(&nodes[0], &one).await;
     assert_eq!(next_ticket(&entry, &mut open).await, "one");
-    pass(&nodes[1], "one").await;
-    pass(&nodes[1], "two").await;
+    pass(&nodes[1], &one).await;
+    pass(&nodes[1], &two).await;
     assert_eq!(next_ticket(&entry, &mut open).await, "two");
 }
