@@ -12,8 +12,8 @@ use std::time::Duration;
 /// A stream transfers one window per round trip; if that is too slow, `node/proxy/src/io/window.rs` grows it.
 pub const STREAM_WINDOW: u32 = 256 * 1024;
 
-/// The flow-control window of a connection: 64 stream windows, so that 64 stalled streams leave the others their share
-/// (C-FWD-7). It also limits the data that a client can make one connection buffer.
+/// The smallest flow-control window of a connection. It limits the data that callers without a credential can make one connection
+/// buffer, and grows with the number of authenticated streams (C-FWD-7).
 pub const CONNECTION_WINDOW: u32 = 64 * STREAM_WINDOW;
 
 /// The largest frame that a peer may send. Each frame has a fixed cost, so a gRPC message of 64 KiB should fit in one.
@@ -22,8 +22,8 @@ pub const FRAME_MAX: u32 = 68 * 1024;
 /// The limit on h2's bookkeeping for small DATA frames, at 256 B each, beyond which it closes the connection: 16 MiB,
 /// or 65,536 unread frames.
 ///
-/// It only has to cover frames that arrive before a call is forwarded. From then on each frame is read from h2 as it
-/// arrives, and small ones are merged (`node/proxy/src/call/exchange/flow.rs`).
+/// It only has to cover frames that arrive before a call is authenticated. From then on each frame is read from h2 as it
+/// arrives, and small ones are merged (`node/proxy/src/call/exchange/queue.rs`).
 const DATA_FRAME_BUDGET: usize = CONNECTION_WINDOW as usize;
 
 /// The bytes that h2 may queue per stream while the peer's socket is full, before it grants no more capacity: one
@@ -46,7 +46,7 @@ pub fn reset_memory() -> Duration {
 
 /// Maximum number of streams that a client may reset before they are accepted. More is a flood, and closes the
 /// connection with ENHANCE_YOUR_CALM (CVE-2023-44487).
-const UNSEEN_RESETS_MAX: usize = 128;
+pub const UNSEEN_RESETS_MAX: usize = 128;
 
 /// Server settings for one client connection.
 pub fn server_builder(streams_max: u32, header_list: u32) -> server::Builder {

@@ -124,7 +124,7 @@ pub(crate) fn serve<J: SessionService>(
     let open = connection.begin_call();
     let gauge = cx.counters.calls.enter();
     tasks::boxed(|| async move {
-        let mut exchange = Exchange::new(body, responder, connection.held.clone());
+        let mut exchange = Exchange::new(body, responder);
         let is_unhealthy = || cx.is_unhealthy();
         let is_serving = |draining: &Draining, cx: &Context<J>| {
             draining.stage() == Stage::Serving && !cx.is_unhealthy()

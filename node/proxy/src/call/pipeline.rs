@@ -92,6 +92,7 @@ async fn prepare<J: SessionService>(
     let mut waiting_since = None;
     loop {
         let mut identity = unless_left(exchange, pin!(authenticate(call, progress))).await?;
+        exchange.admit(&call.connection.streams);
         let mut selected = unless_left(
             exchange,
             pin!(select::select(call, &identity, &body, versions, progress)),
@@ -197,7 +198,7 @@ fn unless_left<T>(
     mut step: Pin<&mut impl Future<Output = Result<T, Stop>>>,
 ) -> impl Future<Output = Result<T, Stop>> {
     poll_fn(move |cx| match step.as_mut().poll(cx) {
-        Poll::Pending => exchange.responder.poll_reset(cx).map(|_| Err(Stop::Left)),
+        Poll::Pending => exchange.poll_waiting(cx).map(|_| Err(Stop::Left)),
         ready => ready,
     })
 }

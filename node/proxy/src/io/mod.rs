@@ -7,4 +7,5 @@ pub(crate) mod gather;
 pub(crate) mod linger;
 pub(crate) mod pipe;
 pub(crate) mod prefixed;
+pub(crate) mod streams;
 pub mod window;

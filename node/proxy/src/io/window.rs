@@ -1,21 +1,21 @@
-//! Sizes HTTP/2 flow-control windows to a connection's bandwidth-delay product.
+//! Sizes the flow-control windows that a node grants on an HTTP/2 connection.
 //!
-//! A stream transfers at most one window per round trip, so the windows grow and shrink with the bytes measured in one.
+//! The connection's window has the default window of each of its [`Streams`], and what they hold beyond that. So no stream
+//! waits for credit that another holds (C-FWD-7).
+//!
+//! A stream transfers at most one window per round trip, so the streams' windows grow and shrink with the bytes measured in one.
 //! If the round-trip time is below [`NEAR`], the default windows suffice.
 //!
 //! Granted credit can't be revoked. So credit beyond the default windows counts against a process-wide budget, of which
 //! one connection may take half of the free part. As the budget runs low, the largest consumers are the first to get no
 //! new credit.
 
+use super::streams::Streams;
 use bytes::Buf;
-use h2::FlowControl;
-use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::budget::BudgetReservation;
 use pontoon_net::clock;
 use pontoon_net::http2::{CONNECTION_WINDOW, STREAM_WINDOW};
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Context;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
@@ -56,124 +56,12 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// How long oversized windows are kept before they shrink.
 const KEPT: Duration = Duration::from_secs(2);
 
-/// A stream that has sent less has credit left, however far its window shrinks.
-const LARGE: usize = STREAM_WINDOW as usize / 4;
+/// The connection window beyond the need of the counted streams. It covers new streams until they are authenticated, and the
+/// window is raised when half of it is needed.
+const SPARE: usize = CONNECTION_WINDOW as usize / 2;
 
 /// How often enlarged windows are checked.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The buffer accounting shared by the streams of one connection.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Held(Arc<Streams>);
-
-#[derive(Debug, Default)]
-struct Streams {
-    /// Total bytes that were received but can't be forwarded yet.
-    bytes: AtomicUsize,
-    /// Streams that have sent more than `LARGE`. h2 grants credit only when bytes are released, so they would stall
-    /// forever once their window shrinks below what they have sent.
-    large: Mutex<BTreeMap<usize, FlowControl>>,
-    /// Streams that wait for memory, which other streams of the connection may hold until they have been read.
-    paused: Mutex<BTreeMap<usize, FlowControl>>,
-    numbers: AtomicUsize,
-}
-
-impl Streams {
-    fn large(&self) -> MutexGuard<'_, BTreeMap<usize, FlowControl>> {
-        self.large.lock()
-    }
-}
-
-impl Held {
-    /// Creates the accounting handle of a new stream.
-    pub(crate) fn share(&self) -> Share {
-        Share {
-            of: Some(self.clone()),
-            ..Share::default()
-        }
-    }
-
-    /// Adds a stream's unread bytes to the connection's window, until the result is dropped.
-    pub(crate) fn pause(&self, stream: FlowControl) -> Paused {
-        let number = self.0.numbers.fetch_add(1, Ordering::Relaxed);
-        self.0.paused.lock().insert(number, stream);
-        Paused(self.clone(), number)
-    }
-
-    /// The bytes that paused streams hold, or soon will.
-    fn paused_bytes(&self) -> usize {
-        let unread = |stream: &FlowControl| stream.used_capacity().max(STREAM_WINDOW as usize);
-        self.0.paused.lock().values().map(unread).sum()
-    }
-
-    /// Number of streams that share the bandwidth: those that have sent more than `LARGE`, and at least 1.
-    fn busy(&self) -> usize {
-        self.0.large().len().max(1)
-    }
-
-    fn bytes(&self) -> usize {
-        self.0.bytes.load(Ordering::Relaxed)
-    }
-
-    /// Gives the credit that is due after windows have shrunk.
-    fn give_credit(&self) {
-        for stream in self.0.large().values_mut() {
-            let _or_gone = stream.release_capacity(0);
-        }
-    }
-}
-
-/// A stream that is not being read.
-pub(crate) struct Paused(Held, usize);
-
-impl Drop for Paused {
-    fn drop(&mut self) {
-        self.0.0.paused.lock().remove(&self.1);
-    }
-}
-
-/// One stream's part of the connection's accounting. Does nothing if the connection has no flow-control windows.
-#[derive(Debug, Default)]
-pub(crate) struct Share {
-    of: Option<Held>,
-    bytes: usize,
-    large: Option<usize>,
-}
-
-impl Share {
-    /// Sets the number of bytes that the stream has buffered.
-    pub(crate) fn set(&mut self, bytes: usize) {
-        if let Some(Held(of)) = &self.of
-            && bytes != self.bytes
-        {
-            of.bytes.fetch_add(bytes, Ordering::Relaxed);
-            of.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-            self.bytes = bytes;
-        }
-    }
-
-    /// Records the total number of bytes that the stream has sent.
-    pub(crate) fn sent(&mut self, bytes: usize, stream: impl FnOnce() -> Option<FlowControl>) {
-        if bytes > LARGE
-            && self.large.is_none()
-            && let Some(Held(of)) = &self.of
-            && let Some(stream) = stream()
-        {
-            let number = of.numbers.fetch_add(1, Ordering::Relaxed);
-            of.large().insert(number, stream);
-            self.large = Some(number);
-        }
-    }
-}
-
-impl Drop for Share {
-    fn drop(&mut self) {
-        self.set(0);
-        if let (Some(Held(of)), Some(number)) = (&self.of, self.large) {
-            of.large().remove(&number);
-        }
-    }
-}
 
 /// An HTTP/2 connection, client or server, whose windows can be set.
 pub(crate) trait Codec {
@@ -205,9 +93,13 @@ impl<T: AsyncRead + AsyncWrite + Unpin, B: Buf> Codec for h2::server::Connection
 
 /// The window controller of one connection. Its owner sends the PINGs, and reports the bytes received.
 pub(crate) struct Window {
-    held: Held,
+    streams: Streams,
     /// The current stream window.
     stream: u32,
+    /// The current connection window.
+    connection: u32,
+    /// The streams' excess that the connection window includes.
+    excess: usize,
     /// The connection's part of the process-wide budget.
     reserved: BudgetReservation,
     /// The measurement in progress: its start, and the bytes forwarded by then.
@@ -224,17 +116,17 @@ pub(crate) struct Window {
     sure: bool,
     /// When the streams last needed their windows.
     needed: Instant,
-    /// The windows have shrunk since the last `check`.
-    shrunk: bool,
 }
 
 impl Window {
     /// `way` is the round-trip time of a part of the path, if known.
-    pub(crate) fn new(held: Held, way: Option<Duration>) -> Self {
+    pub(crate) fn new(streams: Streams, way: Option<Duration>) -> Self {
         let now = clock::now();
         Self {
-            held,
+            streams,
             stream: STREAM_WINDOW,
+            connection: CONNECTION_WINDOW,
+            excess: 0,
             reserved: BudgetReservation::default(),
             trip: None,
             due_after: FIRST,
@@ -244,7 +136,6 @@ impl Window {
             trips: 0,
             sure: false,
             needed: now,
-            shrunk: false,
         }
     }
 
@@ -266,7 +157,7 @@ impl Window {
     /// The received bytes that have been forwarded. Buffered ones don't count, because a slow reader needs no larger
     /// windows.
     fn passed(&self, received: u64) -> u64 {
-        received.saturating_sub(self.held.bytes() as u64)
+        received.saturating_sub(self.streams.held() as u64)
     }
 
     /// Records that the PING was acknowledged, and grows the windows if necessary.
@@ -292,7 +183,8 @@ impl Window {
         // A PING queues behind earlier data, so it may take longer than the path's round-trip time.
         let way = self.nearest.saturating_sub(NEAR).as_secs_f64();
         let passed = self.passed(received).saturating_sub(before) as f64;
-        let wanted = passed * way / took.as_secs_f64().max(1e-6) / self.held.busy() as f64 * ROOM;
+        let wanted =
+            passed * way / took.as_secs_f64().max(1e-6) / self.streams.busy() as f64 * ROOM;
         let bold = if is_far && wanted > f64::from(self.stream) {
             (way * BOLD).max(BOLD_MIN)
         } else {
@@ -317,14 +209,23 @@ impl Window {
 
     /// Whether the windows differ from the defaults, so that the owner must call [`Self::check`] periodically.
     pub(crate) fn has_grown(&self) -> bool {
-        self.reserved.bytes() > 0 || self.shrunk || !self.held.0.paused.lock().is_empty()
+        self.reserved.bytes() > 0
+            || self.stream != STREAM_WINDOW
+            || self.connection != CONNECTION_WINDOW
     }
 
-    /// Enlarges the connection window for stalled streams, and shrinks windows that are no longer needed.
-    pub(crate) fn check(&mut self, codec: &mut impl Codec) {
-        if std::mem::take(&mut self.shrunk) {
-            self.held.give_credit();
+    /// Enlarges the connection window if the streams have outgrown it, and returns whether they had. The connection's task
+    /// calls this whenever it is polled.
+    pub(crate) fn follow(&mut self, cx: &Context<'_>, codec: &mut impl Codec) -> bool {
+        let is_outgrown = self.streams.poll_outgrown(cx);
+        if is_outgrown {
+            self.fit(self.stream, codec);
         }
+        is_outgrown
+    }
+
+    /// Shrinks windows that are no longer needed.
+    pub(crate) fn check(&mut self, codec: &mut impl Codec) {
         let kept = self.needed.elapsed() < KEPT;
         // A stream that is in use has more than half of its window left.
         let wanted = if kept { self.stream } else { self.stream / 2 };
@@ -332,27 +233,27 @@ impl Window {
     }
 
     fn fit(&mut self, wanted: u32, codec: &mut impl Codec) {
-        let held = self.held.bytes();
-        // The default connection window already covers these buffered bytes.
-        let usual = wanted == STREAM_WINDOW && held <= CONNECTION_WINDOW as usize;
-        let held = self.held.paused_bytes() + if usual { 0 } else { held };
-        let busy = self.held.busy();
-        let more = (wanted - STREAM_WINDOW) as usize * busy;
-        let before = self.reserved.bytes();
-        self.reserved.fit(held, more);
-        let booked = self.reserved.bytes();
-        let stream = match booked - held {
-            granted if granted >= more => wanted,
-            granted => power_of_two_below(STREAM_WINDOW + (granted / busy) as u32),
-        };
-        if stream != self.stream && codec.set_streams(stream) {
+        let excess = self.streams.excess();
+        let large = self.streams.large();
+        let more = (wanted - STREAM_WINDOW) as usize * large;
+        self.reserved.fit(excess, more);
+        let granted = self.reserved.bytes() - excess;
+        let stream = power_of_two_below(STREAM_WINDOW + (granted / large) as u32);
+        // At the default window, only a peer that has not applied it yet can add to the excess. If the connection window
+        // followed that peer, the budget would be no limit.
+        let is_doubtful = stream == STREAM_WINDOW && excess > self.excess;
+        if (stream != self.stream || is_doubtful) && codec.set_streams(stream) {
             tracing::debug!(before = self.stream, now = stream, trip = ?self.nearest, "the window of streams");
-            self.shrunk |= stream < self.stream;
             self.stream = stream;
+        } else if is_doubtful {
+            return;
         }
-        if booked != before {
-            let connection = (CONNECTION_WINDOW as usize + booked).min(i32::MAX as usize);
-            codec.set_connection(connection as u32);
+        self.excess = excess;
+        let base = (self.streams.needed() + SPARE).max(CONNECTION_WINDOW as usize);
+        self.streams.cover(base - SPARE / 2);
+        let connection = (base + granted).min(i32::MAX as usize) as u32;
+        if std::mem::replace(&mut self.connection, connection) != connection {
+            codec.set_connection(connection);
         }
     }
 }
@@ -430,7 +331,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn load_is_not_mistaken_for_distance() {
-        let mut window = Window::new(Held::default(), None);
+        let mut window = Window::new(Streams::default(), None);
         // Consecutive samples may agree, and only one in ten shows the true round-trip time.
         for trip in [9, 9, 12, 14, 9, 9, 30, 12, 1, 9, 9, 9] {
             window.asks(0);
@@ -438,6 +339,57 @@ mod tests {
             window.answered(8 * MIB as u64, &mut Untouched);
             assert_eq!(window.stream(), STREAM_WINDOW);
         }
+    }
+
+    /// A codec that records its windows.
+    #[derive(Default)]
+    struct Recorded {
+        connection: usize,
+        awaits_ack: bool,
+    }
+
+    impl Codec for Recorded {
+        fn set_streams(&mut self, _: u32) -> bool {
+            !std::mem::replace(&mut self.awaits_ack, true)
+        }
+
+        fn set_connection(&mut self, bytes: u32) {
+            self.connection = bytes as usize;
+        }
+    }
+
+    #[test]
+    fn c_fwd_7_connection_window_follows_its_streams_but_no_peer_that_ignores_smaller_windows() {
+        // A simulated host has its own budget.
+        pontoon_net::host::Host::new(1).enter(|| {
+            let cx = Context::from_waker(std::task::Waker::noop());
+            let streams = Streams::default();
+            let mut window = Window::new(streams.clone(), None);
+            let mut codec = Recorded::default();
+            let mut shares = Vec::new();
+            for count in 1..=1_000 {
+                shares.push(streams.add());
+                window.follow(&cx, &mut codec);
+                assert!(window.connection as usize > count * STREAM_WINDOW as usize);
+                assert!(count > 48 || codec.connection == 0);
+            }
+            assert_eq!(pontoon_net::budget::booked(), 0);
+
+            let mut hold = |share: usize, codec: &mut Recorded| {
+                let before = codec.connection;
+                shares[share].set(20 * MIB, 0);
+                window.follow(&cx, codec);
+                codec.connection - before
+            };
+            assert!(hold(0, &mut codec) > 19 * MIB);
+            assert_eq!(hold(1, &mut codec), 0);
+            codec.awaits_ack = false;
+            assert!(hold(2, &mut codec) > 39 * MIB);
+
+            drop(shares);
+            window.check(&mut codec);
+            assert!(!window.has_grown());
+        });
     }
 
     #[tokio::test(start_paused = true)]
@@ -462,10 +414,7 @@ mod tests {
             .unwrap();
         let (request, _respond) = h2.accept().await.unwrap().unwrap();
         let mut body = request.into_body();
-        let held = Held::default();
-        let mut share = held.share();
-        share.sent(LARGE + 1, || Some(body.flow_control().clone()));
-        let mut window = Window::new(held, None);
+        let mut window = Window::new(Streams::default(), None);
 
         // These samples disagree, as on a loaded machine.
         for trip in [90, 50] {

@@ -60,6 +60,8 @@ enum Input {
     Returned,
     /// Enough data that a round trip should be measured.
     MuchData,
+    /// The connection's window has grown.
+    Resized,
 }
 
 /// The state of the task that polls a connection.
@@ -138,7 +140,7 @@ impl<'a, J: SessionService> Driver<'a, J> {
             draining,
             ping_pong,
             pings: Pings::new(now, &cx.limits),
-            window: Window::new(connection.held.clone(), None),
+            window: Window::new(connection.streams.clone(), None),
             silent_at: None,
             presence_at: None,
             holds: Vec::new(),
@@ -165,6 +167,9 @@ impl<'a, J: SessionService> Driver<'a, J> {
                 timer.as_mut().reset(due);
             }
             let input = poll_fn(|cx| {
+                if self.window.follow(cx, h2) && self.window.has_grown() {
+                    return Poll::Ready(Input::Resized);
+                }
                 let accepted = coalescer.poll(cx, |cx| h2.poll_accept(cx));
                 match accepted {
                     Poll::Ready(accepted) => Poll::Ready(Input::Accepted(accepted)),
@@ -323,6 +328,7 @@ impl<'a, J: SessionService> Driver<'a, J> {
         match input {
             Input::MuchData => self.send_ping(),
             Input::Returned => self.end_silence(),
+            Input::Resized => {}
             Input::Accepted(Some(Ok((request, responder)))) => {
                 self.end_silence();
                 if let Some(goaway) = &mut self.goaway {

@@ -127,8 +127,14 @@ enum Step {
     Ended(Result<(), h2::Error>),
     /// A round trip measurement is due.
     Measure,
+    /// The worker has acknowledged its PING.
+    Measured,
     /// An idle tunnel has calls again.
     Watch,
+    /// The tunnel takes no more calls.
+    Retire,
+    /// The check of its windows and its liveness is due.
+    Check,
 }
 
 /// The task of a running tunnel.
@@ -148,66 +154,73 @@ impl Driver {
         let state = &self.state;
 
         let mut liveness = Liveness::default();
-        let mut window = Window::new(state.held.clone(), distance);
+        let mut window = Window::new(state.streams.clone(), distance);
         let mut pings = connection.ping_pong();
         let mut watched = false;
         let mut look = pin!(tokio::time::sleep(CHECK_INTERVAL_IDLE));
         let mut closed = OnWake::new(state.close.cancelled());
         let ended = loop {
-            tokio::select! {
-                            () = &mut closed => break None,
-                            step = poll_fn(|cx| match connection.poll_unpin(cx) {
-                                Poll::Ready(result) => Poll::Ready(Step::Ended(result)),
-                                Poll::Pending if !watched && state.is_active() => Poll::Ready(Step::Watch),
-                                Poll::Pending if window.is_due(state.meter.received()) => Poll::Ready(Step::Measure),
-                                Poll::Pending => Poll::Pending,
-                            }) => match step {
-                                Step::Ended(result) => break Some(result),
-                                // gRPC servers count PINGs, but not those between which they have sent data.
-                                Step::Measure => {
-                                    if let Some(pings) = &mut pings {
-                                        let _closed = pings.send_ping(Ping::opaque());
-                                    }
-                                    window.asks(state.meter.received());
-                                }
-                                Step::Watch => {
-                                    watched = true;
-                                    look.as_mut().reset(clock::now() + CHECK_INTERVAL);
-                                }
-                            },
-                            () = answered(&mut pings), if window.is_asking() => {
-                                window.answered(state.meter.received(), &mut *connection);
-                            }
-                            () = state.retiring.notified() => self.retire(),
-                            () = look.as_mut() => {
-                                if window.has_grown() {
-                                    window.check(&mut *connection);
-                                }
-                                watched = state.is_active();
-                                let pause = if watched || window.has_grown() {
-            CHECK_INTERVAL
-            } else {
-            CHECK_INTERVAL_IDLE
+            let is_asking = window.is_asking();
+            let step = poll_fn(|cx| {
+                window.follow(cx, &mut *connection);
+                match connection.poll_unpin(cx) {
+                    Poll::Ready(result) => Poll::Ready(Step::Ended(result)),
+                    _ if !watched && state.is_active() => Poll::Ready(Step::Watch),
+                    _ if window.is_due(state.meter.received()) => Poll::Ready(Step::Measure),
+                    _ => Poll::Pending,
+                }
+            });
+            let step = tokio::select! {
+                () = &mut closed => break None,
+                step = step => step,
+                () = answered(&mut pings), if is_asking => Step::Measured,
+                () = state.retiring.notified() => Step::Retire,
+                () = look.as_mut() => Step::Check,
             };
-                                look.as_mut().reset(clock::now() + pause);
-                                if state.is_suspended() || state.is_held() {
-                                    liveness = Liveness::default();
-                                    continue;
-                                }
-                                let received = state.meter.received();
-                                match liveness.check(started.elapsed(), received, watched) {
-                                    LivenessAction::Alive => {}
-                                    LivenessAction::Probe => {
-                                        // This fails only while an earlier SETTINGS is unacknowledged, which serves as the probe.
-                                        let _or_asked = connection.set_initial_window_size(window.stream());
-                                    }
-                                    LivenessAction::Dead => {
-                                        state.closing.record(CloseReason::Unresponsive, None, "liveness probe timed out");
-                                        break None;
-                                    }
-                                }
-                            }
+            match step {
+                Step::Ended(result) => break Some(result),
+                // gRPC servers count PINGs, but not those between which they have sent data.
+                Step::Measure => {
+                    if let Some(pings) = &mut pings {
+                        let _closed = pings.send_ping(Ping::opaque());
+                    }
+                    window.asks(state.meter.received());
+                }
+                Step::Measured => window.answered(state.meter.received(), &mut *connection),
+                Step::Watch => {
+                    watched = true;
+                    look.as_mut().reset(clock::now() + CHECK_INTERVAL);
+                }
+                Step::Retire => self.retire(),
+                Step::Check => {
+                    if window.has_grown() {
+                        window.check(&mut *connection);
+                    }
+                    watched = state.is_active();
+                    let pause = if watched || window.has_grown() {
+                        CHECK_INTERVAL
+                    } else {
+                        CHECK_INTERVAL_IDLE
+                    };
+                    look.as_mut().reset(clock::now() + pause);
+                    if state.is_suspended() || state.is_held() {
+                        liveness = Liveness::default();
+                        continue;
+                    }
+                    match liveness.check(started.elapsed(), state.meter.received(), watched) {
+                        LivenessAction::Alive => {}
+                        LivenessAction::Probe => {
+                            // This fails only while an earlier SETTINGS is unacknowledged, which serves as the probe.
+                            let _or_asked = connection.set_initial_window_size(window.stream());
                         }
+                        LivenessAction::Dead => {
+                            let cause = "liveness probe timed out";
+                            state.closing.record(CloseReason::Unresponsive, None, cause);
+                            break None;
+                        }
+                    }
+                }
+            }
         };
         if let Some(result) = ended {
             record(state, result, self.sender.strong_count() == 0);

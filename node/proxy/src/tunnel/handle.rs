@@ -4,7 +4,7 @@
 use super::state::TunnelState;
 use super::transport::Overrides;
 use crate::io::pipe::Reader;
-use crate::io::window::Held;
+use crate::io::streams::Share;
 use bytes::Bytes;
 use http::header::{CONNECTION, TRANSFER_ENCODING};
 use http::{HeaderMap, Request, Response};
@@ -29,6 +29,9 @@ const KEEP_ALIVE: Duration = Duration::from_millis(1500);
 
 /// How long an HTTP/1.1 tunnel may take to become ready after an exchange. Its task only has to be scheduled.
 const READY_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// The maximum number of concurrent calls of an HTTP/2 tunnel. Their default windows are half of the largest connection window.
+const STREAMS_MAX: usize = 4_096;
 
 /// The kinds of calls, by the protocol that they need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,7 +100,7 @@ impl Tunnel {
             limit.store(stated, Ordering::Relaxed);
         }
         // A worker that allows no streams at present may soon, so one call waits for that.
-        let limit = limit.load(Ordering::Relaxed).max(1);
+        let limit = limit.load(Ordering::Relaxed).clamp(1, STREAMS_MAX);
         let before = self.state.active.fetch_add(1, Ordering::Relaxed);
         let permit = StreamPermit(Arc::clone(&self.state));
         (before < limit).then_some(WorkerStream::H2(sender, permit))
@@ -196,9 +199,9 @@ impl WorkerStream {
 pub struct StreamPermit(Arc<TunnelState>);
 
 impl StreamPermit {
-    /// Bytes from the worker that the tunnel's clients have not accepted yet.
-    pub(crate) fn held(&self) -> &Held {
-        &self.0.held
+    /// Counts the call's response towards the tunnel's window.
+    pub(crate) fn share(&self) -> Share {
+        self.0.streams.add()
     }
 }
 

@@ -6,7 +6,7 @@ use super::metered::Meter;
 use super::transport::Overrides;
 use super::transport::Transport;
 use crate::health::HealthCell;
-use crate::io::window::Held;
+use crate::io::streams::Streams;
 use crate::relay::DeliveryState;
 use parking_lot::Mutex;
 use pontoon_net::link::{Backlog, Handle};
@@ -51,8 +51,8 @@ pub(crate) struct TunnelState {
     /// Notifies the task of the end of an HTTP/1.1 exchange.
     pub(super) freed: Notify,
     pub(super) meter: Arc<Meter>,
-    /// Bytes from the worker that clients have not accepted yet.
-    pub(super) held: Held,
+    /// The HTTP/2 streams of its responses.
+    pub(super) streams: Streams,
     /// The number of calls so far.
     pub(super) calls: AtomicU64,
     /// The number of calls in flight.
@@ -86,7 +86,7 @@ impl TunnelState {
             retiring: Notify::new(),
             freed: Notify::new(),
             meter: Arc::default(),
-            held: Held::default(),
+            streams: Streams::default(),
             calls: AtomicU64::new(0),
             active: AtomicUsize::new(0),
             trace: OnceLock::new(),

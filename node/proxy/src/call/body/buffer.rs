@@ -105,13 +105,12 @@ async fn fill<J: SessionService>(
         exchange.responder.send_continue();
     }
     let mut start = clock::now();
-    let mut window = exchange.held.share();
     let reservation_timeout = match limits {
         Limits::Reject => RESERVATION_TIMEOUT,
         Limits::Stream => OPTIONAL_RESERVATION_TIMEOUT,
     };
-    let source = exchange.body.as_mut().ok_or(Fault::Internal)?;
     let trailers = loop {
+        let source = exchange.body.as_mut().ok_or(Fault::Internal)?;
         let deadline =
             start + TIMEOUT + Duration::from_secs((buffer.bytes.len() / RATE_MIN) as u64);
         let timed_out = |_| Fault::BodyTimeout;
@@ -135,13 +134,10 @@ async fn fill<J: SessionService>(
         };
         if within_limits.is_ok() && length > UNRESERVED_MAX && buffer.reservation.is_none() {
             let began = clock::now();
-            let _paused = source
-                .flow_control()
-                .map(|stream| call.connection.pause(stream));
             buffer.reservation = tokio::select! {
                 biased;
                 reserved = timeout(reservation_timeout, call.cx.buffers.reserve(user, most)) => reserved.ok(),
-                _ = poll_fn(|cx| exchange.responder.poll_reset(cx)) => return Ok(Filled::Left),
+                () = exchange.client_leaves() => return Ok(Filled::Left),
             };
             start += began.elapsed();
             if buffer.reservation.is_some() {
@@ -153,6 +149,7 @@ async fn fill<J: SessionService>(
         if limits == Limits::Reject {
             within_limits?;
         }
+        let source = exchange.body.as_mut().ok_or(Fault::Internal)?;
         source.release(frame.len());
         // Beyond its capacity, the vector must not double.
         if within_limits.is_err() {
@@ -160,7 +157,7 @@ async fn fill<J: SessionService>(
         }
         buffer.bytes.extend_from_slice(&frame);
         within_limits?;
-        window.sent(length, || source.flow_control());
+        exchange.share.set(0, length);
     };
     Ok(trailers.map_or(Filled::Left, |trailers| {
         Filled::Whole(trailers.map(Box::new))

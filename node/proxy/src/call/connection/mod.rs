@@ -20,7 +20,7 @@ use crate::auth::identity::SessionScope;
 use crate::call::Limits;
 use crate::call::cached_auth::CachedAuth;
 use crate::call::wasted_calls::WastedCalls;
-use crate::io::window::{Held, Paused};
+use crate::io::streams::Streams;
 use crate::session::SessionHandle;
 use crate::session::pin::{self, Pin, Pins};
 use crate::telemetry::close::CloseReason;
@@ -89,8 +89,8 @@ pub struct Connection<M: SessionHandle> {
     state: Mutex<State<M>>,
     /// The count of unauthenticated calls, by which the connection is throttled.
     pub(crate) wasted_calls: Arc<WastedCalls>,
-    /// The bytes that were received from the client and can't be forwarded yet.
-    pub(crate) held: Held,
+    /// The HTTP/2 streams whose callers are authenticated.
+    pub(crate) streams: Streams,
     gates: Arc<Gates>,
     /// It has had a call other than health checks and keepalives. `pontoon connect` sends those on a connection of their own, by
     /// which it detects the loss of this node, so that one is not rebalanced.
@@ -188,7 +188,7 @@ impl<M: SessionHandle> Connection<M> {
                 rebalancing: Rebalancing::new(now),
             }),
             wasted_calls: Arc::default(),
-            held: Held::default(),
+            streams: Streams::default(),
             gates: Arc::default(),
             has_calls: AtomicBool::new(false),
             sweep_soon: Notify::new(),
@@ -203,14 +203,6 @@ impl<M: SessionHandle> Connection<M> {
     /// The gate that the requests of a session pass.
     pub(super) fn gate(&self, id: RequestId) -> Gate {
         self.gates.of(id)
-    }
-
-    /// Keeps an HTTP/2 stream that is not read from blocking the connection's other streams, until the result is dropped.
-    pub(super) fn pause(&self, stream: h2::FlowControl) -> Paused {
-        let paused = self.held.pause(stream);
-        // The connection's task adjusts the window.
-        self.sweep_soon.notify_one();
-        paused
     }
 
     /// Counts a call as open until the result is dropped.

@@ -4,6 +4,7 @@
 //! reset. The other protocols approximate this as closely as they can.
 
 use super::joined::Joined;
+use super::queue::Queue;
 use super::stream_error::StreamError;
 use crate::call::fault;
 use crate::call::rewrite::grpc_web::{self, GrpcWeb};
@@ -11,7 +12,7 @@ use crate::call::rewrite::headers;
 use crate::io::pipe::{self, Writer};
 use crate::tunnel::Lease;
 use bytes::{Bytes, BytesMut};
-use h2::{FlowControl, Reason, RecvStream, SendStream};
+use h2::{Reason, RecvStream, SendStream};
 use http::HeaderMap;
 use hyper::body::{Body as _, Incoming};
 use hyper::upgrade::Upgraded;
@@ -53,7 +54,7 @@ pub(crate) enum Source {
 }
 
 pub(crate) struct Resumed {
-    read: Bytes,
+    read: Queue,
     /// The number of bytes whose flow-control credit was already released.
     released: usize,
     rest: Source,
@@ -133,11 +134,44 @@ impl Source {
 
     /// Prepends bytes that were already read from this source, and whose credit was released.
     pub(crate) fn after(self, read: Bytes) -> Self {
+        let released = read.len();
+        self.resumed(read, released)
+    }
+
+    fn resumed(self, first: Bytes, released: usize) -> Self {
+        let mut read = Queue::default();
+        read.push(first);
         Source::Resumed(Box::new(Resumed {
-            released: read.len(),
             read,
+            released,
             rest: self,
         }))
+    }
+
+    /// Moves the frames of a stream that waits out of h2, which would count many small ones as a flood. Returns the number of
+    /// bytes that are kept here, which the stream's window limits. h2 reports an end or an error again later.
+    pub(crate) fn read_ahead(&mut self, cx: &mut Context<'_>) -> usize {
+        match self {
+            Source::H2(stream) => {
+                let Poll::Ready(Some(Ok(first))) = stream.poll_data(cx) else {
+                    return 0;
+                };
+                let rest = std::mem::replace(self, Source::Buffered(Bytes::new(), None));
+                *self = rest.resumed(first, 0);
+                self.read_ahead(cx)
+            }
+            Source::Resumed(body) => {
+                let Source::H2(stream) = &mut body.rest else {
+                    return body.rest.read_ahead(cx);
+                };
+                while let Poll::Ready(Some(Ok(frame))) = stream.poll_data(cx) {
+                    body.read.push(frame);
+                }
+                body.read.len().saturating_sub(body.released)
+            }
+            Source::Text(text, _) => text.read_ahead(cx),
+            Source::H1(_) | Source::Raw(_) | Source::Buffered(..) | Source::Joined(_) => 0,
+        }
     }
 
     /// Whether it is certain that nothing more will come.
@@ -158,7 +192,9 @@ impl Source {
             Source::H2(_) => true,
             Source::H1(_) | Source::Raw(_) | Source::Buffered(..) | Source::Joined(_) => false,
             Source::Text(text, _) => text.has_window(),
-            Source::Resumed(body) => body.read.is_empty() && body.rest.has_window(),
+            Source::Resumed(body) => {
+                (body.read.is_empty() || body.released == 0) && body.rest.has_window()
+            }
         }
     }
 
@@ -182,15 +218,7 @@ impl Source {
                 })
             }
             Source::Resumed(body) if body.read.is_empty() => body.rest.poll_data(cx),
-            Source::Resumed(body) => {
-                // The last slice takes ownership of the buffer, so that dropping it frees the reservation.
-                let slice = if body.read.len() > SLICE {
-                    body.read.split_to(SLICE)
-                } else {
-                    std::mem::take(&mut body.read)
-                };
-                Poll::Ready(Some(Ok(slice)))
-            }
+            Source::Resumed(body) => Poll::Ready(Some(Ok(body.read.pop(SLICE)))),
             Source::H1(message) => loop {
                 let Some(frame) = ready!(Pin::new(&mut message.body).poll_frame(cx)) else {
                     return Poll::Ready(None);
@@ -251,16 +279,6 @@ impl Source {
             Source::Text(text, _) => text.poll_trailers(cx),
             Source::Joined(joined) => joined.0.poll_trailers(cx),
             Source::Resumed(body) => body.rest.poll_trailers(cx),
-        }
-    }
-
-    /// The handle of the flow-control window, if the source has one.
-    pub(crate) fn flow_control(&mut self) -> Option<FlowControl> {
-        match self {
-            Source::H2(stream) => Some(stream.flow_control().clone()),
-            Source::Text(text, _) => text.flow_control(),
-            Source::Resumed(body) => body.rest.flow_control(),
-            Source::H1(_) | Source::Raw(_) | Source::Buffered(..) | Source::Joined(_) => None,
         }
     }
 

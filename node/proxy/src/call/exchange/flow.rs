@@ -3,33 +3,29 @@
 //!
 //! Flow-control credit is released to the source only once the sink has accepted the bytes, so a stalled reader stalls its
 //! writer (C-FWD-7). Data that can't be forwarded yet is still moved out of h2 and buffered here, limited by the source's
-//! window. Small frames are merged, so that a stalled stream of tiny messages doesn't incur h2's overhead per frame. A source
-//! without flow control is read at most one window ahead.
+//! window. A source without flow control is read at most one window ahead.
 //!
 //! Both directions of an exchange are polled by one task; nothing here locks or allocates per frame
 //! while the sink keeps up.
 
 use super::body::{Sink, Source};
+use super::queue::Queue;
 use super::stream_error::StreamError;
 use crate::call::gates::Gate;
 use crate::call::rewrite::headers::{self, SESSION};
 use crate::call::rewrite::request_head;
 use crate::health::OutputFilter;
-use crate::io::window::{Held, Share};
+use crate::io::streams::Share;
 use crate::llm::tokens::TokenReader;
 use pontoon_net::host::Local;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use h2::Reason;
 use http::HeaderMap;
 use pontoon_net::grpc::Messages;
 use pontoon_net::http2::STREAM_WINDOW;
-use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker, ready};
-
-/// Buffered frames smaller than this are merged. It is the overhead that h2 charges per frame.
-const SMALL: usize = 256;
 
 /// The number of bytes that one poll reads before it yields. A whole window, so that a burst of tiny frames doesn't wait in
 /// h2, where each costs 256 B of a budget that the whole connection shares.
@@ -55,9 +51,9 @@ static REPLAYS: Local<AtomicUsize> = Local::new(AtomicUsize::default);
 pub(crate) struct Flow {
     source: Source,
     sink: Sink,
-    buffer: Buffer,
-    /// Counts the bytes in `buffer` towards the window of the source's connection.
-    held: Share,
+    buffer: Queue,
+    /// Counts the stream and its `buffer` towards the window of the source's connection.
+    share: Share,
     arrived: Arrived,
     replay: Option<Replay>,
     /// Bytes at the front of `buffer` whose credit was released in an earlier attempt.
@@ -140,52 +136,14 @@ impl Drop for Replay {
     }
 }
 
-/// Bytes that wait for the sink, in order.
-#[derive(Default)]
-struct Buffer {
-    /// The first chunk. It is stored inline, because most bodies never buffer a second one.
-    front: Bytes,
-    queue: VecDeque<Bytes>,
-    /// Merged small frames, behind everything in `queue`.
-    tail: BytesMut,
-    len: usize,
-}
-
-impl Buffer {
-    fn push(&mut self, frame: Bytes) {
-        self.len += frame.len();
-        if self.len == frame.len() {
-            self.front = frame;
-        } else if frame.len() < SMALL {
-            self.tail.extend_from_slice(&frame);
-        } else {
-            if !self.tail.is_empty() {
-                self.queue.push_back(self.tail.split().freeze());
-            }
-            self.queue.push_back(frame);
-        }
-    }
-
-    /// The next bytes, at most `max`.
-    fn pop(&mut self, max: usize) -> Bytes {
-        if self.front.is_empty() {
-            let next = self.queue.pop_front();
-            self.front = next.unwrap_or_else(|| self.tail.split().freeze());
-        }
-        let chunk = self.front.split_to(max.min(self.front.len()));
-        self.len -= chunk.len();
-        chunk
-    }
-}
-
 impl Flow {
     /// Creates a flow. `ended` is whether the headers already ended both streams.
     pub(crate) fn new(source: Source, sink: Sink, ended: bool) -> Self {
         Self {
             source,
             sink,
-            buffer: Buffer::default(),
-            held: Share::default(),
+            buffer: Queue::default(),
+            share: Share::default(),
             arrived: if ended {
                 Arrived::End(None)
             } else {
@@ -205,9 +163,9 @@ impl Flow {
         }
     }
 
-    /// Counts the buffered bytes towards those of the source's connection.
-    pub(crate) fn counted(mut self, held: &Held) -> Self {
-        self.held = held.share();
+    /// Sets the source's share of its connection's window.
+    pub(crate) fn counted(mut self, share: Share) -> Self {
+        self.share = share;
         self
     }
 
@@ -244,7 +202,7 @@ impl Flow {
 
     /// Whether bytes wait for the sink.
     pub(crate) fn has_backlog(&self) -> bool {
-        self.buffer.len > 0
+        !self.buffer.is_empty()
     }
 
     /// Records the `grpc-status` of these headers or trailers, if they have one.
@@ -262,16 +220,15 @@ impl Flow {
         cx: &mut Context<'_>,
         max: usize,
     ) -> Poll<Result<(), Stop>> {
-        while !matches!(self.arrived, Arrived::End(_)) && self.buffer.len <= max {
+        while !matches!(self.arrived, Arrived::End(_)) && self.buffer.len() <= max {
             ready!(self.take(cx))?;
-            self.held.set(self.buffer.len);
         }
         Poll::Ready(Ok(()))
     }
 
     /// The length of the body, if all of it is buffered and it has no trailers.
     pub(crate) fn buffered_length(&self) -> Option<usize> {
-        (matches!(self.arrived, Arrived::End(None)) && self.sent == 0).then_some(self.buffer.len)
+        (matches!(self.arrived, Arrived::End(None)) && self.sent == 0).then_some(self.buffer.len())
     }
 
     /// Whether only the source's end of stream is outstanding.
@@ -296,7 +253,7 @@ impl Flow {
         let Some(replay) = &self.replay else {
             return false;
         };
-        let mut buffer = Buffer::default();
+        let mut buffer = Queue::default();
         for frame in &replay.frames {
             buffer.push(frame.clone());
         }
@@ -331,7 +288,7 @@ impl Flow {
 
     /// Returns the source, after releasing the credit of the discarded buffer.
     pub(crate) fn into_source(mut self) -> Source {
-        self.pay_back(self.buffer.len);
+        self.pay_back(self.buffer.len());
         self.source
     }
 
@@ -357,7 +314,7 @@ impl Flow {
         }
         // The sink queues what exceeds its capacity, which is at most one window.
         let mut nobody = Context::from_waker(Waker::noop());
-        while self.buffer.len > 0 {
+        while !self.buffer.is_empty() {
             let chunk = self.buffer.pop(usize::MAX);
             self.sent += chunk.len();
             self.pay_back(chunk.len());
@@ -384,11 +341,21 @@ impl Flow {
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), Stop>> {
         let moved = self.advance(gate, cx);
-        self.held.set(self.buffer.len);
-        let sent = self.sent + self.buffer.len;
-        let source = &mut self.source;
-        self.held.sent(sent, || source.flow_control());
+        self.count(0);
         moved
+    }
+
+    /// See [`Source::read_ahead`].
+    pub(crate) fn read_ahead(&mut self, cx: &mut Context<'_>) {
+        let ahead = self.source.read_ahead(cx);
+        self.count(ahead);
+    }
+
+    /// Updates the share. The source itself holds `ahead` bytes.
+    fn count(&mut self, ahead: usize) {
+        let is_held = !self.buffer.is_empty() && self.source.has_window();
+        let held = self.buffer.len().saturating_sub(self.released) * usize::from(is_held);
+        self.share.set(ahead + held, self.sent);
     }
 
     fn advance(&mut self, gate: Option<&Gate>, cx: &mut Context<'_>) -> Poll<Result<(), Stop>> {
@@ -408,7 +375,7 @@ impl Flow {
         if self.is_sink_complete {
             while !matches!(self.arrived, Arrived::End(_)) {
                 ready!(self.take(cx))?;
-                self.buffer = Buffer::default();
+                self.buffer = Queue::default();
             }
             self.done = true;
             return Poll::Ready(Ok(()));
@@ -419,14 +386,14 @@ impl Flow {
             if matches!(self.arrived, Arrived::End(_)) {
                 break false;
             }
-            let before = self.buffer.len;
+            let before = self.buffer.len();
             if before >= STREAM_WINDOW as usize && !self.source.has_window() {
                 break true;
             }
             if self.take(cx)?.is_pending() {
                 break false;
             }
-            taken += self.buffer.len - before;
+            taken += self.buffer.len() - before;
             if taken >= BYTES_PER_POLL {
                 break true;
             }
@@ -453,15 +420,15 @@ impl Flow {
 
     /// Writes the buffer to the sink. Pending while bytes remain.
     fn give(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Stop>> {
-        while self.buffer.len > 0 {
-            let wanted = self.buffer.len.min(STREAM_WINDOW as usize);
+        while !self.buffer.is_empty() {
+            let wanted = self.buffer.len().min(STREAM_WINDOW as usize);
             let room = match ready!(self.sink.poll_room(cx, wanted)) {
                 Ok(room) => room,
                 Err(reason) => return Poll::Ready(Err(Stop::Sink(reason))),
             };
             let chunk = self.buffer.pop(room);
             let len = chunk.len();
-            let last = self.buffer.len == 0
+            let last = self.buffer.is_empty()
                 && match &self.arrived {
                     Arrived::End(trailers) => trailers.is_none(),
                     _ => self.source.is_end(),
@@ -506,7 +473,7 @@ impl Flow {
                 }
                 // h2 forgets that a stream has ended if the connection closes while the request is still being sent.
                 Some(Err(error))
-                    if !error.reset && self.expected == Some(self.sent + self.buffer.len) =>
+                    if !error.reset && self.expected == Some(self.sent + self.buffer.len()) =>
                 {
                     self.arrived = Arrived::End(None);
                     return Poll::Ready(Ok(()));
@@ -559,58 +526,5 @@ impl Flow {
         let paid = self.released.min(len);
         self.released -= paid;
         self.source.release(len - paid);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn drain(buffer: &mut Buffer, step: usize) -> Vec<u8> {
-        let mut out = Vec::new();
-        while buffer.len > 0 {
-            let chunk = buffer.pop(step);
-            assert!(!chunk.is_empty() && chunk.len() <= step);
-            out.extend_from_slice(&chunk);
-        }
-        out
-    }
-
-    #[test]
-    fn buffer_preserves_order_for_any_chunk_size() {
-        let frames: Vec<Vec<u8>> = [1, 3, 255, 256, 1000, 2, 300, 10, 10, 4096]
-            .into_iter()
-            .enumerate()
-            .map(|(n, len)| vec![n as u8; len])
-            .collect();
-        let whole = frames.concat();
-        for step in [1, 7, 256, 1000, 1 << 20] {
-            let mut buffer = Buffer::default();
-            for frame in &frames {
-                buffer.push(Bytes::from(frame.clone()));
-            }
-            assert_eq!(buffer.len, whole.len());
-            assert_eq!(drain(&mut buffer, step), whole, "step {step}");
-            assert_eq!(buffer.len, 0);
-        }
-    }
-
-    #[test]
-    fn c_fwd_7_tiny_frames_that_wait_are_merged() {
-        let mut buffer = Buffer::default();
-        for _ in 0..20_000 {
-            buffer.push(Bytes::from_static(b"ten bytes!"));
-        }
-        assert_eq!(buffer.len, 200_000);
-        assert!(buffer.queue.len() <= 1);
-        assert_eq!(drain(&mut buffer, 1 << 20).len(), 200_000);
-    }
-
-    #[test]
-    fn a_single_small_frame_is_not_copied() {
-        let frame = Bytes::from_static(b"ping");
-        let mut buffer = Buffer::default();
-        buffer.push(frame.clone());
-        assert_eq!(buffer.pop(100).as_ptr(), frame.as_ptr());
     }
 }

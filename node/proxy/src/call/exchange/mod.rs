@@ -18,6 +18,7 @@ pub(crate) mod interim;
 pub(crate) mod joined;
 mod others;
 pub(crate) mod pending_response;
+mod queue;
 pub(crate) mod responder;
 pub(crate) mod stream_error;
 pub(crate) mod upgrade;
@@ -28,7 +29,7 @@ use super::gates::Gate;
 use super::rewrite::grpc_web::GrpcWeb;
 use super::rewrite::{cors, headers};
 use crate::health::{Watch, WorkerHealth};
-use crate::io::window::Held;
+use crate::io::streams::{Share, Streams};
 use crate::io::{linger, pipe};
 use crate::llm::tokens::{Report, TokenReader};
 use crate::relay::AttemptId;
@@ -98,8 +99,8 @@ pub(super) struct Exchange {
     pub(super) reads_tokens: bool,
     /// Its model is read too, because the request's is unknown.
     pub(super) reads_model: bool,
-    /// The bytes that the client's connection has received and can't forward yet.
-    pub(super) held: Held,
+    /// The request's share of its connection's window, until `up` takes it.
+    pub(super) share: Share,
     /// Set for a call in a session. While it is closed, the request is read but not forwarded.
     pub(super) gate: Option<Gate>,
     /// The method is HEAD, so the response has no body regardless of its headers.
@@ -137,7 +138,7 @@ enum ForwardOutcome {
 
 impl Exchange {
     /// Creates the exchange for an accepted request.
-    pub(super) fn new(body: Source, responder: Responder, held: Held) -> Self {
+    pub(super) fn new(body: Source, responder: Responder) -> Self {
         Self {
             responder,
             body: Some(body),
@@ -155,7 +156,7 @@ impl Exchange {
             others: None,
             reads_tokens: false,
             reads_model: false,
-            held,
+            share: Share::default(),
             gate: None,
             head_only: false,
             has_client_disconnected: false,
@@ -247,14 +248,31 @@ impl Exchange {
 
     /// Returns when the client resets the stream or disconnects. For use before the response has begun.
     pub(super) async fn client_leaves(&mut self) {
-        let _reset_or_gone = poll_fn(|cx| self.responder.poll_reset(cx)).await;
+        let _reset_or_gone = poll_fn(|cx| self.poll_waiting(cx)).await;
+    }
+
+    /// Reads ahead while the request waits. Ready if the client resets the stream or disconnects.
+    pub(super) fn poll_waiting(&mut self, cx: &mut Context<'_>) -> Poll<Option<Reason>> {
+        match (&mut self.body, &mut self.up) {
+            (Some(body), _) if self.share.is_counted() => self.share.set(body.read_ahead(cx), 0),
+            (None, Some(up)) => up.read_ahead(cx),
+            _ => {}
+        }
+        self.responder.poll_reset(cx)
+    }
+
+    /// Gives the request a share of its connection's window, once its caller is authenticated.
+    pub(super) fn admit(&mut self, streams: &Streams) {
+        if matches!(self.responder, Responder::H2(_)) && !self.share.is_counted() {
+            self.share = streams.add();
+        }
     }
 
     /// Ends the exchange. A client may still be sending its request, and many read the response only afterwards. So the rest
     /// of the request is read and discarded, within limits.
     pub(super) fn finish(self) {
         let request = self.body.or_else(|| self.up.map(Flow::into_source));
-        if let Some(mut request @ Source::H2(_)) = request
+        if let (Some(mut request), Responder::H2(_)) = (request, &self.responder)
             && !request.is_end()
         {
             tasks::spawn(Kind::Worker, "rest of a request", async move {
@@ -417,7 +435,7 @@ impl Exchange {
         down.tokens = tokens;
         down.note_status(grpc_status);
         if let Some(permit) = &self.permit {
-            down = down.counted(permit.held());
+            down = down.counted(permit.share());
         }
         self.down = Some(down);
         self.first = None;
@@ -433,7 +451,10 @@ impl Exchange {
             if let Poll::Ready(reason) = self.responder.poll_reset(cx) {
                 return Poll::Ready(Err(reason));
             }
-            worker.poll_ready(cx).map(Ok)
+            match worker.poll_ready(cx) {
+                Poll::Pending => self.poll_waiting(cx).map(Err),
+                ready => ready.map(Ok),
+            }
         });
         match ready.await {
             Err(reason) => Err(self.cancel(reason)),
@@ -454,7 +475,8 @@ impl Exchange {
             Some(GrpcWeb { text: true }) => Source::Text(Box::new(body), BytesMut::new()),
             _ => body,
         };
-        self.up = Some(Flow::new(body, sink, bodyless).counted(&self.held).keep());
+        let share = std::mem::take(&mut self.share);
+        self.up = Some(Flow::new(body, sink, bodyless).counted(share).keep());
         Ok(())
     }
 

@@ -209,7 +209,8 @@ impl Exchange {
             return self.cancel(None);
         };
         let (from_worker, to_worker) = super::body::raw(worker);
-        self.up = Some(Flow::new(from_client, to_worker, false));
+        let share = std::mem::take(&mut self.share);
+        self.up = Some(Flow::new(from_client, to_worker, false).counted(share));
         self.down = Some(Flow::new(from_worker, to_client, false));
         self.forward(StatusCode::SWITCHING_PROTOCOLS).await
     }
