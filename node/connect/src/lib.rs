@@ -23,7 +23,7 @@ use hyper_util::server::conn::auto;
 use nodes::Nodes;
 use pontoon_ctl::exit::{Code, CommandError};
 use pontoon_net::http1::REQUEST_HEADERS_MAX;
-use pontoon_net::http2::{HEADER_LIST_MAX, STREAM_WINDOW};
+use pontoon_net::http2::{HEADER_LIST_MAX, STREAM_WINDOW, UNSEEN_RESETS_MAX};
 use pontoon_net::shutdown::{self, Signals};
 use pontoon_net::socket::{self, TcpListener};
 use pontoon_net::tasks::{self, Executor, Kind};
@@ -35,6 +35,9 @@ use std::time::Duration;
 
 /// The maximum number of concurrent streams of a client's connection, as at a node.
 const STREAMS_MAX: u32 = 1_024;
+
+/// The largest window that HTTP/2 allows, so that no stream waits for another (C-FWD-7). The streams' own windows limit the memory.
+const CONNECTION_WINDOW: u32 = i32::MAX as u32;
 
 /// The pause after a failed accept, such as at the limit of open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -110,7 +113,9 @@ async fn accept(listeners: &[TcpListener], proxy: &Arc<Proxy>) -> Infallible {
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(HEADER_LIST_MAX)
         .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(STREAMS_MAX * STREAM_WINDOW);
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_pending_accept_reset_streams(UNSEEN_RESETS_MAX)
+        .max_local_error_reset_streams(None);
     loop {
         let (accepted, ..) =
             select_all(listeners.iter().map(|listener| Box::pin(listener.accept()))).await;

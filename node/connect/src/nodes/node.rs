@@ -257,7 +257,10 @@ impl Node {
             let mut builder = Builder::new(self.tasks.clone());
             builder
                 .initial_stream_window_size(STREAM_WINDOW)
-                .initial_connection_window_size(512 * STREAM_WINDOW)
+                .initial_connection_window_size(crate::CONNECTION_WINDOW)
+                // The frames that are in flight for cancelled calls must not close the connection.
+                .max_concurrent_reset_streams(crate::STREAMS_MAX as usize)
+                .max_local_error_reset_streams(None)
                 .max_header_list_size(HEADER_LIST_MAX);
             builder
                 .handshake(self.dial(Version::HTTP_2).await?)
