@@ -15,8 +15,8 @@ pub(crate) fn upgrade_advice(catalog: &Catalog, me: NodeId) -> Option<String> {
     let names = Vec::from_iter(outdated.map(|node| &*node.name));
     (!catalog.can_serve() && !names.is_empty()).then(|| {
         format!(
-            "the cluster has stored format {}, and this release serves only from format {MIN_SERVED_FORMAT}: upgrade {} and start \
-             them without cluster.max_format, or remove lost nodes with `pontoon node remove NAME`",
+            "the cluster has stored format {}, and this release serves only from format {MIN_SERVED_FORMAT}: start {} with this \
+             release and without cluster.max_format, or remove lost nodes with `pontoon node remove NAME --force`",
             catalog.format(),
             names.join(", ")
         )

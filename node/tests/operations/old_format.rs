@@ -108,7 +108,7 @@ fn o_upg_1_nodes_serve_only_after_the_last_old_member_is_removed() {
         node.says(&[
             "serves no clients",
             "stored format 11",
-            "upgrade eu-central-1 and",
+            "start eu-central-1 with",
         ]);
         assert!(await_readiness(node, 503).contains("stored format"));
     }
@@ -119,7 +119,7 @@ fn o_upg_1_nodes_serve_only_after_the_last_old_member_is_removed() {
         Some(1)
     );
     let health = cli::both(&cli::finish(&mut command(node, &["cluster", "health"])));
-    assert!(health.contains("upgrade eu-central-1 and"), "{health}");
+    assert!(health.contains("start eu-central-1 with"), "{health}");
     assert_eq!(released.call_unknown_function(node), 503);
     let checked = released.check_sidecar(0);
     assert_eq!(checked.status.code(), Some(69));
@@ -132,7 +132,11 @@ fn o_upg_1_nodes_serve_only_after_the_last_old_member_is_removed() {
         1,
         &mut command(node, &["link", &text(&released.saved, "function")]),
     );
-    assert!(error.contains("upgrade eu-central-1 and"), "{error}");
+    assert!(error.contains("start eu-central-1 with"), "{error}");
+    // The region may still have a quorum, which no node can see while its directory is stopped.
+    let recover = "region recover us-east --seed us-east-1 --accept-loss";
+    let error = cli::fail(1, &mut command(node, &Vec::from_iter(recover.split(' '))));
+    assert!(error.contains("start eu-central-1 with"), "{error}");
     let export = released.directory.join("export.json");
     ask(node, &["cluster", "export", &export.to_string_lossy()]);
 
@@ -158,22 +162,21 @@ fn o_upg_1_sole_survivor_of_an_old_cluster_is_recovered_and_serves() {
     cli::run(recover.arg(config));
     let node = released.start(0);
     node.says(&["serves no clients", "us-west-1, eu-central-1"]);
+    let recover = |region| {
+        [
+            "region",
+            "recover",
+            region,
+            "--seed=us-east-1",
+            "--accept-loss",
+        ]
+    };
 
     for (name, _) in &MEMBERS[1..] {
         run_eventually(&node, &["node", "remove", name, "--force"]);
     }
     for (_, region) in MEMBERS {
-        ask(
-            &node,
-            &[
-                "region",
-                "recover",
-                region,
-                "--seed",
-                "us-east-1",
-                "--accept-loss",
-            ],
-        );
+        ask(&node, &recover(region));
     }
 
     await_readiness(&node, 200);

@@ -65,7 +65,8 @@ impl Service {
         &self,
         request: Request<pb::RecoverRegionRequest>,
     ) -> RpcResult<pb::Region> {
-        let caller = self.0.admit_at_any_format(&request, Role::Admin).await?;
+        // Below the served format no directory runs, so nothing would show that the region still has a quorum.
+        let caller = self.0.admit(&request, Role::Admin).await?;
         self.0.recover_region(caller, request.into_inner()).await
     }
 
