@@ -14,8 +14,8 @@ pub(super) async fn tenant(
     dry_run: bool,
     api: ApiArgs,
 ) -> CommandResult {
-    let mut client = client::connect_for_write(&api).await?;
     let Some(change) = change(limit) else {
+        let mut client = client::connect(&api).await?;
         let reply = into_reply(
             &api,
             pages::tenants(&mut client, pb::ListTenantsRequest::default()).await,
@@ -26,6 +26,7 @@ pub(super) async fn tenant(
         let found = found.ok_or_else(|| not_found("tenant", &name, names))?;
         return Ok(show(api.output, found, TENANT));
     };
+    let mut client = client::connect_for_write(&api).await?;
     let request = pb::SetTenantLimitRequest {
         tenant: name,
         change: Some(change),

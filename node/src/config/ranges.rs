@@ -199,7 +199,7 @@ fn numbers(raw: &Raw) -> [Number; 19] {
             value: u64::from(raw.cluster.max_format.unwrap_or(u16::MAX)),
             min: u64::from(MIN_SERVED_FORMAT),
             max: u64::from(u16::MAX),
-            below: "this release serves no older format: remove the setting from all nodes, and let the last release raise the format first (see docs/upgrading.md)",
+            below: "this release serves no older format: remove the setting from all nodes, and for an upgrade without downtime let the last release raise the format first (see docs/upgrading.md)",
             above: "formats have 16 bits",
         },
     ]

@@ -224,12 +224,13 @@ async fn authenticate(
         Err(_) => return Err(unavailable("timed out waiting for the hello")),
     };
     let grant = grant(directories, request.metadata()).await?;
-    // The oldest sidecars don't send their host, but are named after it by default.
-    let host = shown(if hello.host.is_empty() {
-        &hello.name
-    } else {
-        &hello.host
-    });
+    // The oldest sidecars don't send their host, and their default name is their worker's address.
+    let permit = request.extensions().get::<ConnectionPermit>();
+    let host = match permit.and_then(|permit| permit.source) {
+        _ if !hello.host.is_empty() => shown(&hello.host),
+        Some(address) => format!("{address} ({})", shown(&hello.name)),
+        None => shown(&hello.name),
+    };
     let build = shown(&hello.build);
     let accepted = accept_hello(directories, &port.identity.name, hello, grant).await;
     let rejected = port.health.rejected_sidecars();

@@ -5,13 +5,14 @@ use semver::Version;
 /// The oldest release whose sidecar needs no code that this build lacks.
 pub const MIN_SIDECAR: Version = Version::new(0, 6, 0);
 
-/// Whether a sidecar of this build is served. Only the hello of `--check` in 0.8.0 names none.
+/// Whether a sidecar of this build is served. Only the hello of `--check` up to 0.8.0 names none.
 pub fn is_served(build: &str) -> bool {
     build.is_empty() || Version::parse(build).is_ok_and(|build| build >= MIN_SIDECAR)
 }
 
 /// The remedy for a sidecar that is not served.
-pub const UPGRADE_SIDECAR: &str = "upgrade pontoon on that machine: `pontoon worker token FUNCTION` prints the command that installs it";
+pub const UPGRADE_SIDECAR: &str =
+    "install a newer pontoon on that machine, and restart its sidecar: see docs/upgrading.md";
 
 #[cfg(test)]
 mod tests {
