@@ -1,6 +1,8 @@
 //! Bodies that end with an error unless they are complete, and a request body that can be sent again.
 
 use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::{self, BoxFuture, OptionFuture};
 use http::{HeaderMap, Version};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
@@ -8,6 +10,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
 use percent_encoding::{CONTROLS, percent_encode};
 use pontoon_net::grpc::Messages;
+use pontoon_net::unwritten::Unwritten;
 use pontoon_proto::fault::Code;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -64,6 +67,10 @@ pub(crate) struct Strict {
     is_http2: bool,
     /// Set for a gRPC response, with the means to close the client's connection.
     grpc: Option<(Messages, CancellationToken)>,
+    /// Set for a response, whose failure must not overtake its data (C-FWD-8b).
+    unwritten: Option<Unwritten>,
+    /// After a failure: the reason of the reset, and the wait for the data.
+    failure: Option<(Option<h2::Reason>, BoxFuture<'static, ()>)>,
     has_ended: bool,
 }
 
@@ -73,7 +80,16 @@ impl Strict {
             inner,
             is_http2: version == Version::HTTP_2,
             grpc: None,
+            unwritten: None,
+            failure: None,
             has_ended: false,
+        }
+    }
+
+    pub(crate) fn response(inner: Incoming, version: Version) -> Self {
+        Self {
+            unwritten: Some(Unwritten::default()),
+            ..Self::new(inner, version)
         }
     }
 
@@ -81,8 +97,30 @@ impl Strict {
     pub(crate) fn grpc(inner: Incoming, close: CancellationToken) -> Self {
         Self {
             grpc: Some((Messages::default(), close)),
-            ..Self::new(inner, Version::HTTP_2)
+            ..Self::response(inner, Version::HTTP_2)
         }
+    }
+}
+
+impl Strict {
+    /// The next frame, or the reason of the reset that has ended the body.
+    fn poll_inner(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<Frame<Bytes>>, Option<h2::Reason>>> {
+        let frame = match ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
+            Some(frame) => frame.map_err(|error| reset_of(&error))?,
+            None if !self.is_http2 || self.inner.is_end_stream() => return Poll::Ready(Ok(None)),
+            None => return Poll::Ready(Err(None)),
+        };
+        self.has_ended = frame.is_trailers();
+        if let (Some((messages, _)), Some(data)) = (&mut self.grpc, frame.data_ref()) {
+            messages.advance(data);
+        }
+        Poll::Ready(Ok(Some(match &mut self.unwritten {
+            Some(unwritten) => frame.map_data(|data| unwritten.track(data)),
+            None => frame,
+        })))
     }
 }
 
@@ -94,18 +132,19 @@ impl Body for Strict {
         if self.has_ended {
             return Poll::Ready(None);
         }
-        let reset = match ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
-            Some(Ok(frame)) => {
-                self.has_ended = frame.is_trailers();
-                if let (Some((messages, _)), Some(data)) = (&mut self.grpc, frame.data_ref()) {
-                    messages.advance(data);
-                }
-                return Poll::Ready(Some(Ok(frame)));
+        let reset = loop {
+            if let Some((reset, written)) = &mut self.failure {
+                ready!(written.poll_unpin(cx));
+                break *reset;
             }
-            None if !self.is_http2 || self.inner.is_end_stream() => return Poll::Ready(None),
-            Some(Err(error)) => reset_of(&error),
-            None => None,
+            let reset = match ready!(self.poll_inner(cx)) {
+                Ok(frame) => return Poll::Ready(frame.map(Ok)),
+                Err(reset) => reset,
+            };
+            let written = OptionFuture::from(self.unwritten.as_ref().map(Unwritten::written));
+            self.failure = Some((reset, written.map(drop).boxed()));
         };
+        self.failure = Some((reset, future::always_ready(|| ()).boxed()));
         if let Some((messages, close)) = self.grpc.as_ref().filter(|_| reset.is_none()) {
             // All libraries report a closed connection as UNAVAILABLE, but only most do so for trailers within a message.
             if !messages.is_at_boundary() {
@@ -125,7 +164,7 @@ impl Body for Strict {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
+        self.failure.is_none() && self.inner.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -6,13 +6,13 @@ use crate::guard::Guard;
 use crate::nodes::{Node, SendError};
 use crate::rewrite::{self, Kind};
 use crate::session::{Client, Session};
+use crate::splice::splice;
 use futures::{StreamExt as _, stream};
 use http::header::{ACCESS_CONTROL_ALLOW_ORIGIN, CACHE_CONTROL, ORIGIN};
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version, request};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::body::Incoming;
 use hyper::upgrade::{self, OnUpgrade};
-use hyper_util::rt::TokioIo;
 use pontoon_net::clock;
 use pontoon_proto::backoff::Backoff;
 use pontoon_proto::fault::Fault;
@@ -166,7 +166,7 @@ impl Call<'_> {
         let body = if is_grpc {
             Strict::grpc(body, self.client.close.clone())
         } else {
-            Strict::new(body, head.version)
+            Strict::response(body, head.version)
         };
         head.version = self.head.version;
         rewrite::origins(&mut head.headers, &remote, &self.origin);
@@ -265,12 +265,4 @@ async fn is_retryable(response: &mut Response<AnyBody>) -> bool {
     *response.body_mut() =
         StreamBody::new(stream::iter(first).chain(BodyStream::new(rest))).boxed_unsync();
     is_match
-}
-
-/// Copies the bytes of an upgraded connection in both directions. If either side breaks, a WebSocket ends without a Close frame.
-async fn splice(client: OnUpgrade, node: OnUpgrade) {
-    if let Ok((client, node)) = tokio::try_join!(client, node) {
-        let _or_broken =
-            tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(node)).await;
-    }
 }

@@ -2,7 +2,7 @@
 //!
 //! A request passes the [`guard`] against web pages. [`forward`] then [`rewrite`]s it, adds the [`session`], and sends it over the
 //! connection to one of the [`nodes`]. Its [`body`] is kept for a retry, and a [`failure`] is rendered in its protocol.
-//! [`options`] has the command line.
+//! An upgraded connection becomes a [`splice`]. [`options`] has the command line.
 
 mod body;
 mod failure;
@@ -12,6 +12,7 @@ mod nodes;
 mod options;
 mod rewrite;
 mod session;
+mod splice;
 
 pub use options::Options;
 

@@ -47,6 +47,7 @@ pub mod tasks;
 pub mod text;
 pub mod tls;
 pub mod traces;
+pub mod unwritten;
 pub mod websocket;
 pub mod worker_token;
 
