@@ -8,7 +8,7 @@ use super::oidc::{Rejected, Signer};
 use super::session_token::{SessionToken, TokenSession};
 use aws_lc_rs::digest::{Context, SHA256};
 use pontoon_proto::fault::Fault;
-use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
+use pontoon_proto::id::{FunctionId, KeyId, RequestId, TenantId, VersionId};
 use pontoon_proto::key;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Key, KeyKind, Role, SigningKeys, TrustRules};
@@ -239,6 +239,14 @@ impl Caller {
                 .map_or([0; 16], |version| version.0.into_bytes())
                 .as_slice(),
         );
+        hash.finish().as_ref().first_chunk().copied()
+    }
+
+    /// The id prefix of the session that replaces these ended ones for this caller.
+    pub(crate) fn successor_of(&self, ended: &[RequestId]) -> Option<[u8; 6]> {
+        let mut hash = Context::new(&SHA256);
+        hash.update(&self.owner.0);
+        hash.update(&ended.iter().min()?.to_bytes());
         hash.finish().as_ref().first_chunk().copied()
     }
 

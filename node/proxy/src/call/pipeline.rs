@@ -143,13 +143,7 @@ async fn prepare<J: SessionService>(
         let acquired = unless_left(
             exchange,
             pin!(acquire::acquire(
-                call,
-                &identity.caller,
-                &selection,
-                &narrowed,
-                &body,
-                since,
-                progress
+                call, &identity, &selection, &narrowed, &body, since, progress
             )),
         )
         .await;

@@ -7,6 +7,7 @@
 //!   live and usable         that session
 //!   of another function     ignored
 //!   ended                   ignored if there is a live pin, or for a browser navigation;
+//!                           replaced if a link's cookie authenticates the call;
 //!                           otherwise the error "no existing session found"
 //! pin                       that session; ignored if it has ended
 //! none                      a new session; concurrent calls with one key share the open
@@ -25,7 +26,7 @@ use crate::session::{Relation, SessionHandle, SessionService, SpeculativeStream}
 use crate::tunnel::WorkerStream;
 use crate::upstream::Purpose;
 use futures::FutureExt as _;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use http::Method;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{Head, Wanted};
@@ -55,6 +56,8 @@ pub(crate) struct Lookup<'a, J: SessionService> {
     pub(crate) pins: bool,
     /// The call is a browser navigation with a session cookie.
     pub(crate) is_navigation: bool,
+    /// A link's cookie has authenticated the call, and it is not absorbed.
+    pub(crate) is_signed_in: bool,
 }
 
 /// The destination of a call.
@@ -215,11 +218,35 @@ impl<J: SessionService> Lookup<'_, J> {
                 return Ok(Some(located));
             }
         }
-        if self.is_navigation || self.has_foreign_cookie() {
+        let is_foreign = self.has_foreign_cookie();
+        if self.is_signed_in && !is_foreign {
+            self.locate_successor().await.map(Some)
+        } else if self.is_navigation || is_foreign {
             Ok(None)
         } else {
             Err(self.not_found(cookies, true).await)
         }
+    }
+
+    /// Finds or opens the session that replaces the ended one of a page (C-RID-6b). The page's concurrent requests all get that
+    /// one, because they ask for the same id prefix.
+    fn locate_successor(&self) -> BoxFuture<'_, Result<Located<J::Handle>, CallError>> {
+        let prefix = self.caller.successor_of(&self.head.cookies);
+        let successor = Self {
+            request: CallRequest {
+                shared: prefix,
+                ..self.request.clone()
+            },
+            head: Head {
+                session: Wanted::Any,
+                cookies: Default::default(),
+                ..self.head
+            },
+            key: self.key.clone(),
+            pins: false,
+            ..*self
+        };
+        async move { successor.locate().await }.boxed()
     }
 
     /// Whether a session is live and usable, by local state.

@@ -12,16 +12,17 @@ mod stateless;
 pub(super) mod wanted;
 
 use super::Call;
+use super::authenticate::Identity;
 use super::body::Body;
 use super::models::{EligibleWorkers, resolve};
 use super::progress::Progress;
 use super::rewrite::headers;
+use super::rewrite::request_head::CredentialSource;
 use super::select::admit::CallSettings;
 use super::select::interface;
 use super::select::selection::Selection;
 use super::stop::{CallError, Reason, Stop};
 use crate::admission::{CallRequest, Eligible};
-use crate::auth::identity::Caller;
 use crate::session::SessionHandle;
 use crate::session::SessionService;
 use crate::telemetry::access_log::AccessLog;
@@ -46,7 +47,7 @@ pub(super) struct Acquired<M: SessionHandle> {
 /// `None` if the call's chosen worker has been replaced. Its wait for a worker counts from `since`.
 pub(super) async fn acquire<J: SessionService>(
     call: &Call<'_, J>,
-    caller: &Caller,
+    identity: &Identity,
     selection: &Selection,
     narrowed: &EligibleWorkers,
     body: &Body,
@@ -54,7 +55,8 @@ pub(super) async fn acquire<J: SessionService>(
     progress: &mut Progress<'_>,
 ) -> Result<Option<Acquired<J::Handle>>, Stop> {
     let terms = &selection.terms;
-    let mut lookup = request::lookup(call, caller, terms, since)?;
+    let mut lookup = request::lookup(call, &identity.caller, terms, since)?;
+    lookup.is_signed_in = identity.source == CredentialSource::Cookie && !call.head.absorb;
     progress.wants(lookup.head.session);
     apply(call, &mut lookup.request, terms, narrowed, body);
     log_model(call, progress.log, &lookup.request, terms, narrowed, body);

@@ -74,6 +74,7 @@ pub(super) fn lookup<'a, J: SessionService>(
         },
         pins: terms.pins && !head.absorb && kind != CallKind::Upgrade && !request.is_shared(),
         is_navigation: head.session == Wanted::Cookie && browser::is_navigation(call.parts),
+        is_signed_in: false,
         head,
         request,
     })
