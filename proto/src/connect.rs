@@ -115,6 +115,8 @@ pub enum Request {
         host: Option<String>,
         /// The key of the worker's server, if the sidecar sends `X-Server-Key`.
         server_key: Option<String>,
+        /// The worker's limit of concurrent HTTP/2 streams in `X-Worker-Streams`; 0 without it.
+        streams_max: u32,
         /// Frames follow the response instead of raw bytes (`X-Link`).
         is_link: bool,
     },
@@ -295,6 +297,9 @@ fn connect(headers: &[httparse::Header<'_>]) -> Result<Request, Refusal> {
         speaks: value(headers, "x-worker-protocol").map(str::to_owned),
         host: value(headers, "x-worker-host").map(str::to_owned),
         server_key: value(headers, "x-server-key").map(str::to_owned),
+        streams_max: value(headers, "x-worker-streams")
+            .and_then(|limit| limit.parse().ok())
+            .unwrap_or(0),
         is_link: value(headers, "x-link").is_some(),
     })
 }

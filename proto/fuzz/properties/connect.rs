@@ -57,6 +57,7 @@ fn complete(bytes: &[u8], request: &Request, length: usize) {
         speaks,
         host,
         server_key,
+        streams_max,
         is_link,
     } = request
     {
@@ -70,7 +71,10 @@ fn complete(bytes: &[u8], request: &Request, length: usize) {
         let key = server_key
             .as_ref()
             .map(|text| format!("X-Server-Key: {text}\r\n"));
-        let link = key.unwrap_or_default() + if *is_link { "X-Link: 1\r\n" } else { "" };
+        let streams = format!("X-Worker-Streams: {streams_max}\r\n");
+        let link = key.unwrap_or_default()
+            + if *streams_max > 0 { &streams } else { "" }
+            + if *is_link { "X-Link: 1\r\n" } else { "" };
         let text = render(ticket, &id.to_string(), worker.as_ref());
         let end = text.len() - 2;
         printed(

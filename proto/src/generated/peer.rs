@@ -1482,6 +1482,9 @@ pub struct RelayOpen {
     /// The key of the worker's server, if the CONNECT has one.
     #[prost(string, tag = "10")]
     pub server_key: ::prost::alloc::string::String,
+    /// The worker's limit of concurrent HTTP/2 streams; 0 if the CONNECT has none.
+    #[prost(uint32, tag = "11")]
+    pub streams_max: u32,
 }
 /// The callee asks the sidecar, which is attached there, for a tunnel to itself, and joins the two. Data may follow at
 /// once: it waits until the tunnel is up, and after a refusal nobody has seen it.
@@ -1503,6 +1506,9 @@ pub struct RelayReach {
     /// How many frames with data the caller has room for; 0: 64.
     #[prost(uint32, tag = "5")]
     pub window: u32,
+    /// The number of concurrent HTTP/2 streams that the caller may open. A worker with a lower limit is rejected.
+    #[prost(uint32, tag = "6")]
+    pub streams_max: u32,
 }
 /// Accepts or rejects a relayed connection.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -203,6 +203,7 @@ async fn serve_connection(
                 speaks,
                 host,
                 server_key,
+                streams_max,
                 is_link,
             },
             length,
@@ -221,6 +222,7 @@ async fn serve_connection(
                     speaks: speaks.unwrap_or_default(),
                     host,
                     server_key,
+                    streams_max,
                     is_link,
                     ..RelayOpen::default()
                 };
@@ -243,7 +245,7 @@ async fn serve_connection(
             let _or_cancelled = waiter.send(Transport::new(
                 stream,
                 protocol,
-                Overrides::parse(&host, &server_key),
+                Overrides::parse(&host, &server_key, streams_max),
             ));
             Ok(())
         }

@@ -233,7 +233,7 @@ impl WorkerPort {
         let window = RelayWindow::over(relay.and_then(|node| self.nodes.distance(node)));
         relay::answer(frames, waiter, (open.window, window), |waiter, relayed| {
             let speaks = WorkerProtocol::parse(&open.speaks);
-            let overrides = Overrides::parse(&open.host, &open.server_key);
+            let overrides = Overrides::parse(&open.host, &open.server_key, open.streams_max);
             let transport = Transport::new(Box::new(relayed), speaks, overrides);
             // If the waiter was just cancelled, the sidecar sees its tunnel close.
             let _or_cancelled = waiter.send(Transport { relay, ..transport });
@@ -262,7 +262,7 @@ impl WorkerPort {
         responses
     }
 
-    /// Dials for a remote node. Fails if the worker's protocol or host is not what that node assumed. The error says whether
+    /// Dials for a remote node. Fails if the worker's protocol, host or stream limit is not what that node assumed. The error says whether
     /// the worker is unreachable, and the cause.
     async fn dial_for(
         &self,
@@ -322,6 +322,11 @@ impl WorkerPort {
             dialed.map_err(|error| (error == TunnelError::NoDial, error.to_string()))?;
         if transport.overrides.authorization.is_some() {
             return Err(other("the worker needs its server's key"));
+        }
+        if let Some(limit) = transport.overrides.streams_max
+            && limit.get() < request.streams_max
+        {
+            return Err((false, format!("the worker allows only {limit} streams")));
         }
         let host = transport
             .overrides

@@ -71,7 +71,11 @@ pub(crate) async fn handshake(
     // The connection is boxed, because an `async fn` keeps each of its arguments twice.
     let (sender, running) = if http2 {
         let io = LateEnd::http2(io, Arc::clone(&state));
-        let (sender, connection) = settings().handshake::<_, Bytes>(io).await.ok()?;
+        let mut settings = settings();
+        if let Some(limit) = state.overrides.streams_max {
+            settings.initial_max_send_streams(limit.get() as usize);
+        }
+        let (sender, connection) = settings.handshake::<_, Bytes>(io).await.ok()?;
         let sender = Arc::new(Sender::H2(Mutex::new(Some(sender))));
         let running = driver(&sender).http2(Box::new(connection), distance);
         (sender, running.boxed())

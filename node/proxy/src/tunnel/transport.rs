@@ -8,6 +8,7 @@ use http::uri::Authority;
 use pontoon_net::link::Io;
 use pontoon_proto::connect::WorkerProtocol;
 use pontoon_proto::id::NodeId;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 impl<T: Io> Io for Prefixed<T> {
@@ -18,18 +19,20 @@ impl<T: Io> Io for Prefixed<T> {
 
 impl Io for Relayed {}
 
-/// The headers that a sidecar wants in the requests to its worker.
+/// The requirements that a sidecar reports for the requests to its worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Overrides {
     /// Replaces the client's host (C-FWD-12).
     pub(crate) host: Option<Authority>,
     /// Has the server's own key (C-FWD-14). It is marked as sensitive, so `Debug` hides it.
     pub(crate) authorization: Option<HeaderValue>,
+    /// The worker's limit of concurrent HTTP/2 streams, which applies before its SETTINGS arrive (K-CON-11).
+    pub(crate) streams_max: Option<NonZeroU32>,
 }
 
 impl Overrides {
-    /// Parses the values of a CONNECT, which are empty if they are absent.
-    pub(crate) fn parse(host: &str, server_key: &str) -> Self {
+    /// Parses the values of a CONNECT, which are empty or 0 if they are absent.
+    pub(crate) fn parse(host: &str, server_key: &str, streams_max: u32) -> Self {
         let bearer = (!server_key.is_empty()).then(|| format!("Bearer {server_key}"));
         let mut authorization = bearer.and_then(|text| HeaderValue::try_from(text).ok());
         if let Some(value) = &mut authorization {
@@ -38,6 +41,7 @@ impl Overrides {
         Self {
             host: host.parse().ok(),
             authorization,
+            streams_max: NonZeroU32::new(streams_max),
         }
     }
 }

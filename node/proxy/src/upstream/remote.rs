@@ -26,6 +26,7 @@ use pontoon_proto::peer::RelayReach;
 use pontoon_proto::worker::OpenTunnel;
 use prost::Message as _;
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
@@ -40,6 +41,9 @@ const DIRECT_AFTER: Duration = Duration::from_millis(250);
 /// The maximum number of versions in the [`ProtocolCache`]. A full cache is cleared.
 const VERSIONS_MAX: usize = 4096;
 
+/// The stream limit of a worker that this node knows nothing about: the minimum that RFC 9113 6.5.2 recommends.
+const STREAMS_ASSUMED: u32 = 100;
+
 /// The properties of each version's workers, as its last direct tunnel showed them.
 #[derive(Default)]
 pub(super) struct ProtocolCache(Mutex<BTreeMap<VersionId, Protocol>>);
@@ -48,6 +52,7 @@ pub(super) struct ProtocolCache(Mutex<BTreeMap<VersionId, Protocol>>);
 struct Protocol {
     protocol: WorkerProtocol,
     host: Option<Authority>,
+    streams_max: Option<NonZeroU32>,
     /// A server's key belongs to one worker, so it can't be assumed.
     can_speculate: bool,
 }
@@ -68,6 +73,7 @@ impl ProtocolCache {
             Protocol {
                 protocol,
                 host,
+                streams_max: tunnel.overrides.streams_max,
                 can_speculate,
             },
         );
@@ -79,6 +85,7 @@ impl ProtocolCache {
         let grpc = Protocol {
             protocol: WorkerProtocol::Http2,
             host: None,
+            streams_max: NonZeroU32::new(STREAMS_ASSUMED),
             can_speculate: true,
         };
         let assumed = match kind {
@@ -247,7 +254,12 @@ impl Upstream {
         version: VersionId,
         kind: CallKind,
     ) -> Option<Tunnel> {
-        let Protocol { protocol, host, .. } = self.protocols.assume(version, kind)?;
+        let Protocol {
+            protocol,
+            host,
+            streams_max,
+            ..
+        } = self.protocols.assume(version, kind)?;
         let resumable = self.port.resumable(&mut order);
         order.attempt = u64::from_le_bytes(random::bytes()).max(1);
         order.grpc = kind == CallKind::Grpc;
@@ -260,6 +272,7 @@ impl Upstream {
             speaks: protocol.label().to_owned(),
             host: host.as_ref().map_or(String::new(), Authority::to_string),
             window: window.frames(),
+            streams_max: streams_max.map_or(u32::MAX, NonZeroU32::get),
         };
         let (outgoing, sent) = relay::outgoing();
         let delivery = DeliveryState::pending(AttemptId::new(order.attempt));
@@ -271,6 +284,7 @@ impl Upstream {
             overrides: Overrides {
                 host,
                 authorization: None,
+                streams_max,
             },
             relay: Some(node),
         };
