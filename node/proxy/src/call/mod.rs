@@ -209,6 +209,13 @@ pub(crate) fn serve<J: SessionService>(
             exchange.bytes(),
             report,
         );
+        if exchange.has_unfinished_response() {
+            tokio::select! {
+                biased;
+                () = Box::pin(exchange.finish_response()) => {}
+                () = draining.reached(Stage::Stopped) => {}
+            }
+        }
         exchange.finish();
         open.end(is_abandoned, cx.limits.resets_max);
         drop(gauge);

@@ -42,6 +42,10 @@ struct State {
     end: End,
     /// The reader has yielded once since it read the last data before the abort.
     turned: bool,
+    /// The reader has asked for more than there was, so it has handled all chunks.
+    is_drained: bool,
+    /// The writer waits for that.
+    awaits_drain: bool,
     is_reader_closed: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
@@ -121,6 +125,17 @@ impl Writer {
         Poll::Pending
     }
 
+    /// Ready when the reader has handled all bytes, or will without the writer.
+    pub(crate) fn poll_drained(&mut self, cx: &Context<'_>) -> Poll<()> {
+        let mut state = self.0.lock();
+        if state.is_drained || state.is_reader_closed || state.end != End::Open {
+            return Poll::Ready(());
+        }
+        state.awaits_drain = true;
+        register(&mut state.writer, cx);
+        Poll::Pending
+    }
+
     /// Appends bytes, which should not exceed [`Writer::room`]. Returns false if the reader is dropped.
     pub(crate) fn send(&mut self, bytes: Bytes) -> bool {
         let mut state = self.0.lock();
@@ -130,6 +145,7 @@ impl Writer {
         if !bytes.is_empty() {
             state.len += bytes.len();
             state.chunks.push_back(bytes);
+            state.is_drained = false;
         }
         let reader = state.wake_reader();
         drop(state);
@@ -228,6 +244,11 @@ impl Body for Reader {
             }
             End::Open => {
                 register(&mut state.reader, cx);
+                state.is_drained = true;
+                let awaits_drain = state.awaits_drain;
+                let writer = state.writer.take_if(|_| awaits_drain);
+                drop(state);
+                wake(writer);
                 Poll::Pending
             }
         }

@@ -4,6 +4,7 @@
 //! HTTP/2.
 
 use super::acceptor::ClientStream;
+use super::h1_body::ResponseBody;
 use super::h1_state::{self, Activity, Decision, Event, Input, Shutdown, State};
 use super::h1_stream::{Signals, Stream};
 use super::h2::{self, LAST_CALLS};
@@ -284,9 +285,9 @@ fn switching() -> Response<Reader> {
 }
 
 impl<J: SessionService> Service<Request<Incoming>> for Calls<J> {
-    type Response = Response<Reader>;
+    type Response = Response<ResponseBody>;
     type Error = Abort;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<Reader>, Abort>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Abort>> + Send>>;
 
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
         let signals = &self.signals;
@@ -304,7 +305,9 @@ impl<J: SessionService> Service<Request<Incoming>> for Calls<J> {
             Some(request) => request,
             None => {
                 signals.step(Event::Upgrade);
-                return Box::pin(std::future::ready(Ok(switching())));
+                let signals = Arc::clone(signals);
+                let response = switching().map(|reader| ResponseBody { reader, signals });
+                return Box::pin(std::future::ready(Ok(response)));
             }
         };
         self.cx.counters.calls_total.add();
@@ -339,7 +342,7 @@ impl<J: SessionService> Service<Request<Incoming>> for Calls<J> {
                 headers.remove("keep-alive");
                 headers.insert(CONNECTION, HeaderValue::from_static("close"));
             }
-            Ok(answer)
+            Ok(answer.map(|reader| ResponseBody { reader, signals }))
         })
     }
 }

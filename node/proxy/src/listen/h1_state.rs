@@ -36,6 +36,8 @@ pub(super) enum Event {
     Request(Request),
     /// A call is in flight, and has the bytes that have arrived.
     InCall,
+    /// The codec has the whole response.
+    Responded,
     Eof,
     Reset,
     Upgrade,
@@ -49,6 +51,8 @@ pub(super) struct State {
     pub(super) input: Input,
     /// The latest one.
     pub(super) request: Option<Request>,
+    /// Its response is complete. A close then cancels nothing, although the worker may still read the request.
+    has_response: bool,
     pub(super) is_rebalanced: bool,
 }
 
@@ -56,7 +60,9 @@ impl State {
     pub(super) fn step(&mut self, event: Event) {
         if let Event::Request(request) = event {
             self.request = Some(request);
+            self.has_response = false;
         }
+        self.has_response |= matches!(event, Event::Responded);
         self.is_rebalanced |= matches!(event, Event::Rebalance);
         self.input = match (self.input, event) {
             (_, Event::Abort) => Input::Aborted,
@@ -82,6 +88,7 @@ impl State {
     fn has_client_left(self) -> bool {
         self.input == Input::Reset
             || self.input == Input::HalfClosed
+                && !self.has_response
                 && !self.request.is_some_and(|request| request.is_last)
     }
 }

@@ -2,7 +2,7 @@
 //! client's half-close, and resetting the connection so that an aborted response doesn't look complete.
 
 use super::acceptor::ClientStream;
-use super::h1_state::{Event, State};
+use super::h1_state::{Event, Input, State};
 use crate::call::exchange::interim::Interim;
 use crate::io::linger::Linger;
 use crate::io::prefixed::Prefixed;
@@ -34,9 +34,21 @@ pub(super) struct Signals {
     is_silent: AtomicBool,
     /// A silent client has sent something.
     pub(super) returned: Notify,
+    /// An aborted response waits for a flush.
+    awaits_flush: AtomicBool,
+    is_flushed: AtomicBool,
 }
 
 impl Signals {
+    /// Ready once a flush has completed after the first call. The codec flushes whenever a body is pending, and that wakes it.
+    pub(super) fn poll_flushed(&self) -> Poll<()> {
+        if self.is_flushed.load(Ordering::Relaxed) {
+            return Poll::Ready(());
+        }
+        self.awaits_flush.store(true, Ordering::Relaxed);
+        Poll::Pending
+    }
+
     /// `None` unless the connection is a session's WebSocket, and the kernel reports its state.
     pub(super) fn peer_state(&self) -> Option<PeerState> {
         self.monitor.get()?()
@@ -204,13 +216,25 @@ impl AsyncWrite for Stream {
             this.begin_websocket();
         }
         this.look_ahead(cx);
-        Pin::new(&mut this.io).poll_flush(cx)
+        ready!(Pin::new(&mut this.io).poll_flush(cx))?;
+        let signals = &this.signals;
+        if signals.awaits_flush.load(Ordering::Relaxed)
+            && !signals.is_flushed.swap(true, Ordering::Relaxed)
+        {
+            cx.waker().wake_by_ref();
+        }
+        Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.signals.state().needs_reset() {
+        let state = this.signals.state();
+        if state.needs_reset() {
             return Poll::Ready(Ok(()));
+        }
+        // This is only a half-close, and the client's further bytes are for the worker.
+        if state.input == Input::Upgraded {
+            return Pin::new(&mut this.io).poll_shutdown(cx);
         }
         this.linger.poll_shutdown(&mut this.io, cx)
     }

@@ -11,6 +11,7 @@ mod frames;
 mod goaway;
 mod guard;
 mod h1;
+mod h1_body;
 mod h1_state;
 mod h1_stream;
 mod h2;

@@ -227,7 +227,8 @@ impl Driver {
             }
         };
         if let Some(result) = ended {
-            record(state, result, self.sender.strong_count() == 0);
+            let is_released = self.sender.strong_count() == 0 || state.is_retired();
+            record(state, result, is_released);
         }
         drop((connection, closed));
         self.closed()

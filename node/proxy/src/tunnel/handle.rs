@@ -1,6 +1,7 @@
 //! `Tunnel`, the handle of a running HTTP connection to a worker, and the `WorkerStream`s on which calls send their requests:
 //! many at a time over HTTP/2, one over HTTP/1.1.
 
+use super::credit::Credit;
 use super::state::TunnelState;
 use super::transport::Overrides;
 use crate::io::pipe::Reader;
@@ -32,6 +33,10 @@ const READY_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The maximum number of concurrent calls of an HTTP/2 tunnel. Their default windows are half of the largest connection window.
 const STREAMS_MAX: usize = 4_096;
+
+/// The number of calls other than gRPC after which an HTTP/2 tunnel is retired. Hypercorn runs a further one, and then closes the
+/// connection without its response.
+const PLAIN_CALLS_MAX: usize = 1_000;
 
 /// The kinds of calls, by the protocol that they need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,33 +82,50 @@ impl Sender {
 
 impl Tunnel {
     /// A stream for one call; `None` if the tunnel is full or retired. It is not checked for liveness: the call finds out why
-    /// a new tunnel has failed. `limit` is the worker's last known stream limit, which a new tunnel has not received yet.
-    pub(crate) async fn stream(&self, limit: &AtomicUsize) -> Option<WorkerStream> {
+    /// a new tunnel has failed. `limit` is the worker's last known stream limit, for a new tunnel whose sidecar reports none.
+    pub(crate) async fn stream(&self, kind: CallKind, limit: &AtomicUsize) -> Option<WorkerStream> {
         match &*self.sender {
-            Sender::H2(_) => self.h2_stream(self.h2()?, limit),
+            Sender::H2(_) => self.h2_stream(self.h2()?, kind, limit),
             Sender::H1(idle) => Lease::acquire(self, idle).await.map(WorkerStream::H1),
         }
     }
 
     /// The same if this is a live HTTP/2 tunnel.
-    pub(crate) fn live_h2_stream(&self, limit: &AtomicUsize) -> Option<WorkerStream> {
-        self.h2_stream(self.if_live_h2(|sender| sender.clone())?, limit)
+    pub(crate) fn live_h2_stream(
+        &self,
+        kind: CallKind,
+        limit: &AtomicUsize,
+    ) -> Option<WorkerStream> {
+        self.h2_stream(self.if_live_h2(|sender| sender.clone())?, kind, limit)
     }
 
     fn h2_stream(
         &self,
         sender: h2::client::SendRequest<Bytes>,
+        kind: CallKind,
         limit: &AtomicUsize,
     ) -> Option<WorkerStream> {
-        let stated = sender.current_max_send_streams();
-        if stated != usize::MAX {
-            limit.store(stated, Ordering::Relaxed);
-        }
-        // A worker that allows no streams at present may soon, so one call waits for that.
-        let limit = limit.load(Ordering::Relaxed).clamp(1, STREAMS_MAX);
+        let stated = match sender.current_max_send_streams() {
+            usize::MAX => limit.load(Ordering::Relaxed),
+            // Until the worker's SETTINGS arrive, it may be only an assumption.
+            stated if self.state.meter.received() == 0 => stated,
+            stated => {
+                limit.store(stated, Ordering::Relaxed);
+                stated
+            }
+        };
         let before = self.state.active.fetch_add(1, Ordering::Relaxed);
         let permit = StreamPermit(Arc::clone(&self.state));
-        (before < limit).then_some(WorkerStream::H2(sender, permit))
+        // A worker that allows no streams at present may soon, so one call waits for that.
+        if before >= stated.clamp(1, STREAMS_MAX) {
+            return None;
+        }
+        if kind != CallKind::Grpc
+            && self.state.plain_calls.fetch_add(1, Ordering::Relaxed) + 1 >= PLAIN_CALLS_MAX
+        {
+            self.state.take_no_calls();
+        }
+        Some(WorkerStream::H2(sender, permit))
     }
 
     /// The HTTP/2 sender; `None` over HTTP/1.1 and once retired.
@@ -202,6 +224,11 @@ impl StreamPermit {
     /// Counts the call's response towards the tunnel's window.
     pub(crate) fn share(&self) -> Share {
         self.0.streams.add()
+    }
+
+    /// Reports the waits of the call's request to the tunnel.
+    pub(crate) fn credit(&self) -> Credit {
+        Credit::new(&self.0)
     }
 }
 

@@ -4,6 +4,7 @@
 //! take a [`WorkerStream`] from that [`handle`]. [`crate::upstream`] creates tunnels and keeps them.
 
 pub(crate) mod close;
+mod credit;
 mod destination;
 pub(crate) mod driver;
 mod handle;
@@ -14,6 +15,7 @@ mod metered;
 mod state;
 mod transport;
 
+pub(crate) use credit::Credit;
 pub(crate) use destination::{Destination, Target, WorkerRef};
 pub(crate) use handle::Tunnel;
 pub use handle::{CallKind, Lease, StreamPermit, WorkerStream};

@@ -1,6 +1,7 @@
 //! The state of one tunnel, shared by its task, its calls and the pool. Holding it does not keep the tunnel open.
 
 use super::close::{CloseReason, Closing};
+use super::credit::Waits;
 use super::destination::{Destination, Target};
 use super::metered::Meter;
 use super::transport::Overrides;
@@ -53,8 +54,11 @@ pub(crate) struct TunnelState {
     pub(super) meter: Arc<Meter>,
     /// The HTTP/2 streams of its responses.
     pub(super) streams: Streams,
+    pub(super) waits: Waits,
     /// The number of calls so far.
     pub(super) calls: AtomicU64,
+    /// The number of HTTP/2 streams that were given to calls other than gRPC.
+    pub(super) plain_calls: AtomicUsize,
     /// The number of calls in flight.
     pub(super) active: AtomicUsize,
     /// Its latest HTTP/1.1 response is a stream, and has announced no close.
@@ -87,7 +91,9 @@ impl TunnelState {
             freed: Notify::new(),
             meter: Arc::default(),
             streams: Streams::default(),
+            waits: Waits::default(),
             calls: AtomicU64::new(0),
+            plain_calls: AtomicUsize::new(0),
             active: AtomicUsize::new(0),
             trace: OnceLock::new(),
             has_streamed: AtomicBool::new(false),
@@ -123,6 +129,11 @@ impl TunnelState {
         )
     }
 
+    /// Whether this node has aborted it.
+    pub(crate) fn was_aborted(&self) -> bool {
+        self.close.is_cancelled()
+    }
+
     /// Whether it was aborted because this node stops.
     pub(crate) fn was_stopped(&self) -> bool {
         matches!(self.closing.get(), Some(close) if close.reason == CloseReason::NodeStopping)
@@ -131,6 +142,11 @@ impl TunnelState {
     /// Accepts no new calls, and closes after the last one in flight.
     pub(crate) fn retire(&self, reason: CloseReason) {
         self.closing.record(reason, None, "");
+        self.take_no_calls();
+    }
+
+    /// The same without a reason, so that a later failure still counts as one.
+    pub(super) fn take_no_calls(&self) {
         self.retired.store(true, Ordering::Release);
         self.retiring.notify_one();
     }
@@ -164,6 +180,11 @@ impl TunnelState {
             Backlog::Recent if self.is_active() => Backlog::Current,
             backlog => backlog,
         }
+    }
+
+    /// Whether a request has had no credit from the worker for a while, so that a new one may get none either.
+    pub(crate) fn is_congested(&self) -> bool {
+        self.waits.is_congested()
     }
 
     /// The number of bytes that the worker had received when it closed the tunnel.

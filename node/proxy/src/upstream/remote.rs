@@ -170,7 +170,7 @@ impl Upstream {
         };
         let stream = speculative
             .tunnel
-            .stream(&AtomicUsize::new(usize::MAX))
+            .stream(kind, &AtomicUsize::new(usize::MAX))
             .await?;
         Some((speculative, stream))
     }

@@ -15,7 +15,7 @@ const IDLE_MAX: usize = 8;
 /// The maximum number of HTTP/1.1 tunnels that a connection keeps; browsers use six. A further one closes after its exchange.
 const EXCLUSIVE_MAX: usize = 64;
 
-/// The number of shared tunnels up to which a call gets another one rather than wait behind the data of other clients.
+/// The number of shared tunnels up to which a call gets another one rather than wait behind the data of other calls.
 const UNCONGESTED_MAX: usize = 32;
 
 /// The users of a set.
@@ -71,7 +71,7 @@ impl TunnelSet {
             return Ok(found);
         }
         while let Some(tunnel) = self.idle_tunnel(kind) {
-            if let Some(stream) = tunnel.stream(&self.stream_limit).await {
+            if let Some(stream) = tunnel.stream(kind, &self.stream_limit).await {
                 return Ok((tunnel, stream));
             }
         }
@@ -109,7 +109,7 @@ impl TunnelSet {
         kind: CallKind,
         tunnel: Tunnel,
     ) -> Result<(Tunnel, WorkerStream), TunnelError> {
-        let stream = tunnel.stream(&self.stream_limit).await;
+        let stream = tunnel.stream(kind, &self.stream_limit).await;
         if self.scope == Scope::Connection || kind == CallKind::Grpc {
             self.insert(tunnel.clone());
         }
@@ -172,6 +172,16 @@ impl TunnelSet {
             .chain(all.filter(move |at| !is_near(at)))
     }
 
+    /// The evidence that a call would wait on this tunnel. One client's calls may share the bandwidth of a link, as they do that
+    /// of their own connection.
+    fn backlog(&self, tunnel: &Tunnel) -> Backlog {
+        match self.scope {
+            _ if tunnel.state.is_congested() => Backlog::Current,
+            Scope::Connection => Backlog::None,
+            Scope::Node => tunnel.state.backlog(),
+        }
+    }
+
     /// A stream on the shared tunnel with the least backlog. A current one is accepted only with `may_wait`, or at [`UNCONGESTED_MAX`].
     fn shared_stream(&self, kind: CallKind, may_wait: bool) -> Option<(Tunnel, WorkerStream)> {
         if !self.may_share(kind) {
@@ -179,12 +189,12 @@ impl TunnelSet {
         }
         let shared = &mut self.tunnels.lock().shared;
         let try_stream = |tunnel: &Tunnel, accepted: Backlog| {
-            if self.scope == Scope::Node && tunnel.state.backlog() > accepted {
+            if self.backlog(tunnel) > accepted {
                 return None;
             }
             let stream = tunnel
                 .supports(kind)
-                .then(|| tunnel.live_h2_stream(&self.stream_limit))??;
+                .then(|| tunnel.live_h2_stream(kind, &self.stream_limit))??;
             Some((tunnel.clone(), stream))
         };
         let preferred = self.by_preference(shared).next()?;
@@ -199,12 +209,10 @@ impl TunnelSet {
             idle += usize::from(is_surplus);
             is_live && !(is_surplus && idle > IDLE_MAX)
         });
-        let accepted: &[Backlog] = match self.scope {
-            Scope::Connection => &[Backlog::Current],
-            Scope::Node if may_wait || shared.len() >= UNCONGESTED_MAX => {
-                &[Backlog::None, Backlog::Recent, Backlog::Current]
-            }
-            Scope::Node => &[Backlog::None, Backlog::Recent],
+        let accepted: &[Backlog] = if may_wait || shared.len() >= UNCONGESTED_MAX {
+            &[Backlog::None, Backlog::Recent, Backlog::Current]
+        } else {
+            &[Backlog::None, Backlog::Recent]
         };
         accepted.iter().find_map(|accepted| {
             self.by_preference(shared)

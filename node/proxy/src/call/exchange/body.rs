@@ -3,6 +3,7 @@
 //! Both behave like an HTTP/2 stream: a source yields bytes and then trailers; a sink has capacity, accepts bytes, and can be
 //! reset. The other protocols approximate this as closely as they can.
 
+use super::h2_sink::{H2Sink, Next};
 use super::joined::Joined;
 use super::queue::Queue;
 use super::stream_error::StreamError;
@@ -12,12 +13,11 @@ use crate::call::rewrite::headers;
 use crate::io::pipe::{self, Writer};
 use crate::tunnel::Lease;
 use bytes::{Bytes, BytesMut};
-use h2::{Reason, RecvStream, SendStream};
+use h2::{Reason, RecvStream};
 use http::HeaderMap;
 use hyper::body::{Body as _, Incoming};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use pontoon_net::http2::FRAME_MAX;
 use pontoon_net::tasks::{self, Kind};
 use std::mem::MaybeUninit;
 use std::pin::Pin;
@@ -25,9 +25,6 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf};
 use tokio::time::sleep;
-
-/// The number of body bytes that may be sent together with a request's headers. Enough for a typical unary message.
-const WITH_HEAD: usize = FRAME_MAX as usize;
 
 /// The read size for an upgraded connection, in bytes.
 const READ: usize = 16 * 1024;
@@ -70,9 +67,8 @@ pub(crate) struct Message {
 
 /// The destination of a body.
 pub(crate) enum Sink {
-    /// An HTTP/2 stream, and the number of bytes that may be sent before it has capacity. h2 assigns a request no capacity
-    /// until its headers are written, so headers and body would otherwise take two writes at each hop.
-    H2(SendStream<Bytes>, usize),
+    /// An HTTP/2 stream.
+    H2(H2Sink),
     /// A pipe to an HTTP/1.1 connection, or to the task that writes to an upgraded connection.
     Pipe(Writer),
     /// Another sink, with gRPC-Web encoding.
@@ -299,25 +295,15 @@ impl Source {
 }
 
 impl Sink {
-    /// The sink for a request whose headers are about to be sent.
-    pub(crate) fn request(stream: SendStream<Bytes>) -> Self {
-        Sink::H2(stream, WITH_HEAD)
-    }
-
-    /// The sink for a response whose headers are about to be sent.
-    pub(crate) fn answer(stream: SendStream<Bytes>) -> Self {
-        Sink::H2(stream, 0)
-    }
-
     /// Whether this is a request's sink that has not accepted any bytes yet.
     pub(crate) fn is_new(&self) -> bool {
-        matches!(self, Sink::H2(_, WITH_HEAD))
+        matches!(self, Sink::H2(stream) if stream.is_new())
     }
 
     /// Ready when the receiver has reset the stream or disconnected.
     pub(crate) fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<Option<Reason>> {
         match self {
-            Sink::H2(stream, _) => stream.poll_reset(cx).map(Result::ok),
+            Sink::H2(stream) => stream.poll_reset(cx),
             Sink::Pipe(writer) => writer.poll_closed(cx).map(|()| None),
             Sink::Web(sink, _) => sink.poll_reset(cx),
         }
@@ -330,21 +316,7 @@ impl Sink {
         wanted: usize,
     ) -> Poll<Result<usize, Option<Reason>>> {
         match self {
-            Sink::H2(_, with_head @ 1..) => Poll::Ready(Ok(std::mem::take(with_head))),
-            Sink::H2(stream, _) => {
-                stream.reserve_capacity(wanted);
-                loop {
-                    let room = stream.capacity();
-                    if room > 0 {
-                        return Poll::Ready(Ok(room));
-                    }
-                    match ready!(stream.poll_capacity(cx)) {
-                        Some(Ok(_)) => {}
-                        Some(Err(error)) => return Poll::Ready(Err(error.reason())),
-                        None => return Poll::Ready(Err(reset_of(stream, cx))),
-                    }
-                }
-            }
+            Sink::H2(stream) => stream.poll_room(cx, wanted),
             Sink::Pipe(writer) => {
                 ready!(writer.poll_room(cx));
                 match writer.room() {
@@ -356,81 +328,53 @@ impl Sink {
         }
     }
 
-    /// Sends bytes for which there is capacity. `last` ends the stream.
+    /// Sends bytes for which there is capacity.
     pub(crate) fn send(
         &mut self,
         cx: &mut Context<'_>,
         bytes: Bytes,
-        last: bool,
+        next: Next,
     ) -> Result<(), Option<Reason>> {
         match self {
-            Sink::H2(stream, _) => stream
-                .send_data(bytes, last)
-                .map_err(|_| reset_of(stream, cx)),
+            Sink::H2(stream) => stream.send(cx, bytes, next),
             Sink::Pipe(writer) => {
-                let taken = writer.send(bytes) && (!last || writer.finish(None));
+                let taken = writer.send(bytes) && (next != Next::End || writer.finish(None));
                 taken.then_some(()).ok_or(None)
             }
-            Sink::Web(sink, web) => sink.send(cx, web.encode(bytes), last),
+            Sink::Web(sink, web) => sink.send(cx, web.encode(bytes), next),
         }
     }
 
     /// Ends the stream, optionally with trailers.
     pub(crate) fn finish(&mut self, trailers: Option<HeaderMap>) -> Result<(), Option<Reason>> {
         match self {
-            Sink::H2(stream, _) => match trailers {
-                Some(trailers) => stream.send_trailers(trailers),
-                None => stream.send_data(Bytes::new(), true),
-            }
-            .map_err(|error| error.reason()),
+            Sink::H2(stream) => stream.finish(trailers),
             Sink::Pipe(writer) => writer.finish(trailers).then_some(()).ok_or(None),
             Sink::Web(sink, web) => {
                 if let Some(trailers) = trailers {
                     let mut nobody = Context::from_waker(Waker::noop());
-                    sink.send(&mut nobody, web.trailers(&trailers), false)?;
+                    sink.send(&mut nobody, web.trailers(&trailers), Next::More)?;
                 }
                 sink.finish(None)
             }
         }
     }
 
+    /// Returns when a reset would discard none of the bytes that were sent.
+    pub(crate) async fn flush(&mut self) {
+        match self {
+            Sink::H2(stream) => stream.flush().await,
+            Sink::Pipe(writer) => std::future::poll_fn(|cx| writer.poll_drained(cx)).await,
+            Sink::Web(sink, _) => Box::pin(sink.flush()).await,
+        }
+    }
+
     /// Resets the stream, so that the body does not appear complete.
     pub(crate) fn reset(&mut self, reason: Reason) {
         match self {
-            Sink::H2(stream, _) => stream.send_reset(reason),
+            Sink::H2(stream) => stream.reset(reason),
             Sink::Pipe(writer) => writer.abort(),
             Sink::Web(sink, _) => sink.reset(reason),
         }
-    }
-}
-
-fn reset_of(stream: &mut SendStream<Bytes>, cx: &mut Context<'_>) -> Option<Reason> {
-    match stream.poll_reset(cx) {
-        Poll::Ready(Ok(reason)) => Some(reason),
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use futures::FutureExt as _;
-    use http::Request;
-    use tokio::io::AsyncReadExt as _;
-
-    #[tokio::test]
-    async fn small_body_is_written_with_its_headers() {
-        let (near, mut far) = tokio::io::duplex(1 << 16);
-        let (mut sender, mut connection) = h2::client::handshake(near).await.unwrap();
-        let (_answer, stream) = sender.send_request(Request::new(()), false).unwrap();
-        let mut sink = Sink::request(stream);
-        let mut cx = Context::from_waker(Waker::noop());
-        assert!(matches!(sink.poll_room(&mut cx, 4), Poll::Ready(Ok(4..))));
-        let body = Bytes::from_static(b"body");
-        sink.send(&mut cx, body, true).unwrap();
-        assert!(connection.poll_unpin(&mut cx).is_pending());
-        let mut said = vec![0; 1024];
-        let length = far.read(&mut said).await.unwrap();
-        assert!(said[..length].ends_with(b"body"));
     }
 }

@@ -9,6 +9,7 @@
 //! while the sink keeps up.
 
 use super::body::{Sink, Source};
+use super::h2_sink::Next;
 use super::queue::Queue;
 use super::stream_error::StreamError;
 use crate::call::gates::Gate;
@@ -65,6 +66,7 @@ pub(crate) struct Flow {
     /// The sink has closed after accepting the declared length. Only the source's end of stream is outstanding.
     is_sink_complete: bool,
     done: bool,
+    has_source_failed: bool,
     /// The direction is from the client to the worker.
     is_request: bool,
     /// The `grpc-status` in the headers or the trailers.
@@ -155,6 +157,7 @@ impl Flow {
             expected: None,
             is_sink_complete: false,
             done: ended,
+            has_source_failed: false,
             is_request: false,
             grpc_status: None,
             early_end: EarlyEnd::Never,
@@ -318,7 +321,7 @@ impl Flow {
             let chunk = self.buffer.pop(usize::MAX);
             self.sent += chunk.len();
             self.pay_back(chunk.len());
-            if self.sink.send(&mut nobody, chunk, false).is_err() {
+            if self.sink.send(&mut nobody, chunk, Next::More).is_err() {
                 return false;
             }
         }
@@ -343,6 +346,41 @@ impl Flow {
         let moved = self.advance(gate, cx);
         self.count(0);
         moved
+    }
+
+    /// Like [`Self::poll`], but continues with the buffer after the source has failed.
+    pub(super) fn poll_rest(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if !self.has_source_failed && !matches!(ready!(self.poll(cx)), Err(Stop::Source(_))) {
+            return Poll::Ready(());
+        }
+        let given = self.give(cx);
+        self.count(0);
+        given.map(drop)
+    }
+
+    /// Forwards the bytes that have arrived, without waiting. Returns whether the sink had room for all.
+    pub(super) fn forward_arrived(&mut self) -> bool {
+        let _or_pending = self.poll_rest(&mut Context::from_waker(Waker::noop()));
+        self.buffer.is_empty()
+    }
+
+    /// See [`Sink::flush`].
+    pub(super) async fn flush(&mut self) {
+        self.sink.flush().await;
+    }
+
+    /// Discards the next bytes of a source whose sink is closed. Never ready after its end.
+    pub(super) fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while self.buffer.is_empty() {
+            let has_ended = self.has_source_failed || matches!(self.arrived, Arrived::End(_));
+            if has_ended || ready!(self.take(cx)).is_err() {
+                return Poll::Pending;
+            }
+        }
+        let discarded = std::mem::take(&mut self.buffer);
+        self.pay_back(discarded.len());
+        self.count(0);
+        Poll::Ready(())
     }
 
     /// See [`Source::read_ahead`].
@@ -428,17 +466,19 @@ impl Flow {
             };
             let chunk = self.buffer.pop(room);
             let len = chunk.len();
-            let last = self.buffer.is_empty()
-                && match &self.arrived {
-                    Arrived::End(trailers) => trailers.is_none(),
-                    _ => self.source.is_end(),
-                };
-            if let Err(reason) = self.sink.send(cx, chunk, last) {
+            let is_last = self.buffer.is_empty() && !self.has_source_failed;
+            let next = match &self.arrived {
+                Arrived::End(None) if is_last => Next::End,
+                Arrived::End(_) => Next::More,
+                _ if is_last && self.source.is_end() => Next::End,
+                _ => Next::Unknown,
+            };
+            if let Err(reason) = self.sink.send(cx, chunk, next) {
                 return Poll::Ready(Err(Stop::Sink(reason)));
             }
             self.sent += len;
             self.pay_back(len);
-            if last {
+            if next == Next::End {
                 self.arrived = Arrived::End(None);
                 self.done = true;
             }
@@ -478,14 +518,20 @@ impl Flow {
                     self.arrived = Arrived::End(None);
                     return Poll::Ready(Ok(()));
                 }
-                Some(Err(error)) => return Poll::Ready(Err(Stop::Source(error))),
+                Some(Err(error)) => return Poll::Ready(Err(self.source_failed(error))),
                 None => self.arrived = Arrived::AllData,
             }
         }
-        let trailers = ready!(self.source.poll_trailers(cx)).map_err(Stop::Source)?;
+        let trailers = ready!(self.source.poll_trailers(cx));
+        let trailers = trailers.map_err(|error| self.source_failed(error))?;
         self.note_status(trailers.as_ref().and_then(headers::grpc_status));
         self.arrived = Arrived::End(trailers);
         Poll::Ready(Ok(()))
+    }
+
+    fn source_failed(&mut self, error: StreamError) -> Stop {
+        self.has_source_failed = true;
+        Stop::Source(error)
     }
 
     /// Ends the sink, with the source's trailers if it had any.

@@ -9,10 +9,13 @@
 //! worker reset the stream                           WorkerReset, forwarded to the client
 //! client reset the stream, or disconnected          Cancelled, forwarded to the worker
 //! ```
+//!
+//! [`rest`] delivers the bytes that have arrived before a failure.
 
 pub(crate) mod body;
 mod failover;
 pub(crate) mod flow;
+pub(crate) mod h2_sink;
 mod health_report;
 pub(crate) mod interim;
 pub(crate) mod joined;
@@ -20,6 +23,7 @@ mod others;
 pub(crate) mod pending_response;
 mod queue;
 pub(crate) mod responder;
+mod rest;
 pub(crate) mod stream_error;
 pub(crate) mod upgrade;
 
@@ -29,11 +33,11 @@ use super::gates::Gate;
 use super::rewrite::grpc_web::GrpcWeb;
 use super::rewrite::{cors, headers};
 use crate::health::{Watch, WorkerHealth};
+use crate::io::pipe;
 use crate::io::streams::{Share, Streams};
-use crate::io::{linger, pipe};
 use crate::llm::tokens::{Report, TokenReader};
 use crate::relay::AttemptId;
-use crate::tunnel::{StreamPermit, TunnelState, WorkerStream};
+use crate::tunnel::{Credit, StreamPermit, TunnelState, WorkerStream};
 use body::{Sink, Source};
 use bytes::{Bytes, BytesMut};
 use failover::FirstResponse;
@@ -42,11 +46,11 @@ use futures::FutureExt as _;
 use futures::future::Either;
 use h2::Reason;
 use h2::client::SendRequest;
+use h2_sink::H2Sink;
 use http::header::{CONTENT_LENGTH, HeaderValue, TRANSFER_ENCODING};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use pending_response::PendingResponse;
 use pontoon_net::grpc::Messages;
-use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::fault::Fault;
 use responder::Responder;
 use std::future::poll_fn;
@@ -58,10 +62,6 @@ use tokio::time::{sleep, timeout};
 
 /// How long to wait for the worker's end of stream after the client has received the whole body and left.
 const END_OF_STREAM_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The size and time limits for discarding the rest of a request after its response is complete.
-const REST_MAX: usize = 16 << 20;
-const REST_WITHIN: Duration = Duration::from_secs(5);
 
 /// A request body without a length gets one if it has at most this many bytes and ends within this time. Many HTTP/1.1 servers,
 /// such as Django's and `http.server`, read a chunked body as empty (C-FWD-10).
@@ -120,6 +120,8 @@ pub(super) struct Exchange {
     maybe_delivered: bool,
     /// A worker has reset an attempt with `REFUSED_STREAM`.
     was_refused: bool,
+    /// The worker has failed, and the response is reset after its last bytes.
+    pending_reset: Option<Reason>,
 }
 
 /// The outcome of waiting for the response headers.
@@ -166,6 +168,7 @@ impl Exchange {
             is_aborted: false,
             maybe_delivered: false,
             was_refused: false,
+            pending_reset: None,
         }
     }
 
@@ -268,29 +271,6 @@ impl Exchange {
         }
     }
 
-    /// Ends the exchange. A client may still be sending its request, and many read the response only afterwards. So the rest
-    /// of the request is read and discarded, within limits.
-    pub(super) fn finish(self) {
-        let request = self.body.or_else(|| self.up.map(Flow::into_source));
-        if let (Some(mut request), Responder::H2(_)) = (request, &self.responder)
-            && !request.is_end()
-        {
-            tasks::spawn(Kind::Worker, "rest of a request", async move {
-                let rest = async {
-                    let mut taken = 0;
-                    while let Some(Ok(bytes)) = poll_fn(|cx| request.poll_data(cx)).await {
-                        taken += bytes.len();
-                        if taken > REST_MAX || !linger::takes(taken, bytes.len()) {
-                            return;
-                        }
-                        request.release(bytes.len());
-                    }
-                };
-                let _or_reset = timeout(REST_WITHIN, rest).await;
-            });
-        }
-    }
-
     /// Sends a response without a worker. `trailers` follow the body; without them the body ends the stream.
     pub(super) fn answer(&mut self, response: Response<Bytes>, trailers: Option<HeaderMap>) {
         self.responder.send_all(response, trailers);
@@ -323,9 +303,9 @@ impl Exchange {
             self.repeats = stream.is_reused() && request.method().is_idempotent();
             let sent = match stream {
                 WorkerStream::H2(mut worker, permit) => {
-                    self.permit = Some(permit);
+                    let credit = self.permit.insert(permit).credit();
                     let ready = self.ready(&mut worker).await;
-                    let sent = ready.and_then(|()| over_h2(&mut worker, request, bodyless));
+                    let sent = ready.and_then(|()| over_h2(&mut worker, request, bodyless, credit));
                     sent.and_then(|(answer, sink)| self.send_body(sink, bodyless).map(|()| answer))
                 }
                 WorkerStream::H1(lease) => {
@@ -342,7 +322,13 @@ impl Exchange {
                 }
             };
             let head = match sent {
-                Ok(mut pending) => poll_fn(|cx| self.poll_head(cx, &mut pending)).await,
+                Ok(mut pending) => match poll_fn(|cx| self.poll_head(cx, &mut pending)).await {
+                    // Dropping `pending` would close an HTTP/1.1 tunnel.
+                    HeadersOutcome::Client(reason) => {
+                        return Box::pin(self.cancel_after_data(reason, false)).await;
+                    }
+                    head => head,
+                },
                 Err(end) => return end,
             };
             // The scope keeps the headers out of the future's state.
@@ -515,7 +501,10 @@ impl Exchange {
         });
         match both.await {
             ForwardOutcome::Whole => End::Whole(status),
-            ForwardOutcome::Client(reason) => self.cancel(reason),
+            ForwardOutcome::Client(reason) => {
+                let is_upgraded = status == StatusCode::SWITCHING_PROTOCOLS;
+                Box::pin(self.cancel_after_data(reason, is_upgraded)).await
+            }
             ForwardOutcome::Worker(failure) => {
                 poll_fn(|cx| self.poll_node_stopped(cx)).await;
                 self.failed_after_head(failure)
@@ -590,6 +579,12 @@ impl Exchange {
                 _ => {}
             }
         }
+        // The client may read the response only after it has sent its request.
+        if let Some(up) = self.up.as_mut().filter(|_| !*listens && !down.is_done())
+            && up.poll_discard(cx).is_ready()
+        {
+            cx.waker().wake_by_ref();
+        }
         let up_is_done = !*listens || self.up.as_ref().is_none_or(Flow::is_done);
         if down.is_done() && up_is_done {
             return Poll::Ready(ForwardOutcome::Whole);
@@ -649,32 +644,6 @@ impl Exchange {
             },
         }
     }
-
-    /// Ends a response that has lost its worker (C-ERR-10). gRPC clients reconnect after UNAVAILABLE, but not after a reset.
-    fn break_response(&mut self) {
-        let row = Fault::WorkerLost.row();
-        let mut trailers = HeaderMap::new();
-        trailers.insert("grpc-status", (row.code as u16).into());
-        trailers.insert("grpc-message", HeaderValue::from_static(row.text));
-        if let Some(down) = &mut self.down
-            && !down.end_early(trailers)
-        {
-            down.reset(Reason::INTERNAL_ERROR);
-        }
-    }
-
-    fn failed_after_head(&mut self, failure: StreamError) -> End {
-        let reset = failure.reason.filter(|_| failure.reset).map(for_client);
-        if failure.is_connection_lost() {
-            self.break_response();
-        } else if let Some(down) = &mut self.down {
-            down.reset(reset.unwrap_or(Reason::INTERNAL_ERROR));
-        }
-        match reset {
-            Some(reason) => End::WorkerReset(reason),
-            None => End::Broken,
-        }
-    }
 }
 
 /// Sends a request over HTTP/2, and returns its pending response and the sink for its body.
@@ -682,9 +651,13 @@ fn over_h2(
     worker: &mut SendRequest<Bytes>,
     request: Request<()>,
     bodyless: bool,
+    credit: Credit,
 ) -> Result<(PendingResponse, Sink), End> {
     match worker.send_request(request, bodyless) {
-        Ok((response, sink)) => Ok((PendingResponse::over_h2(response), Sink::request(sink))),
+        Ok((response, stream)) => {
+            let sink = Sink::H2(H2Sink::request(stream, credit));
+            Ok((PendingResponse::over_h2(response), sink))
+        }
         Err(error) if error.reason().is_none() && !error.is_io() => {
             Err(End::Unsendable(Fault::Internal))
         }

@@ -1,6 +1,7 @@
 //! Sends a response to the client, over HTTP/2 or HTTP/1.1.
 
 use super::body::{self, Sink, Source};
+use super::h2_sink::H2Sink;
 use super::interim::Interim;
 use crate::io::pipe::{self, Reader};
 use bytes::Bytes;
@@ -93,7 +94,7 @@ impl Responder {
         match self {
             Responder::H2(respond) => respond
                 .send_response(head, ends)
-                .map(Sink::answer)
+                .map(|stream| Sink::H2(H2Sink::response(stream)))
                 .map_err(|error| error.reason()),
             Responder::H1(http1) => {
                 let (mut writer, reader) = pipe::pipe();

@@ -11,6 +11,7 @@ pub(super) mod mint;
 
 pub(super) mod probe;
 
+use super::exchange::h2_sink::Next;
 use bytes::Bytes;
 use http::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HOST, HeaderValue, ORIGIN};
 use http::{HeaderMap, Method, Response, StatusCode, Version, request};
@@ -137,7 +138,7 @@ pub(super) async fn watch_health(
     };
     let mut say = async |message: &'static [u8]| {
         let message = Bytes::from_static(message);
-        poll_fn(|cx| Poll::Ready(sink.send(cx, message.clone(), false))).await
+        poll_fn(|cx| Poll::Ready(sink.send(cx, message.clone(), Next::More))).await
     };
     if draining.stage() == Stage::Serving && !is_unhealthy() {
         let _or_gone = say(SERVING).await;

@@ -135,7 +135,7 @@ async fn h_36_a_node_that_missed_the_end_of_a_session_lets_the_call_finish_too()
         ..TunnelRequest::new(CallKind::Grpc, WITHIN)
     };
     let tunnel = node.upstream.tunnel(&target, returning).await.unwrap();
-    let _goes_on = tunnel.stream(&1.into()).await.unwrap();
+    let _goes_on = tunnel.stream(CallKind::Grpc, &1.into()).await.unwrap();
     let mut sender = tunnel.h2().unwrap().ready().await.unwrap();
     let request = http::Request::post("http://worker/").body(()).unwrap();
     let (answer, mut body) = sender.send_request(request, false).unwrap();
