@@ -5,9 +5,10 @@
 use super::Stop;
 use super::options::Settings;
 use super::transport::{ConnectError, ConnectOptions, Framing, Probed, Step, TIMED_OUT};
-use super::worker::health::{Detected, LastReceived, WorkerState};
+use super::worker::detected::Detected;
+use super::worker::health::{LastReceived, WorkerState};
 use super::worker::identity::{Identity, Platform};
-use super::worker::{host, http};
+use super::worker::{forwarder, host, http};
 use futures::stream::{self, StreamExt as _};
 use pontoon_net::discovery::address::Address;
 use pontoon_net::socket::{self, TcpStream};
@@ -82,7 +83,8 @@ struct Check<'a> {
 ///
 /// # Errors
 ///
-/// The first step that failed, with its exit code. With `any_node`, nodes may fail if one passes.
+/// The first step that failed, with its exit code. With `any_node`, as for an installation, nodes may fail if one passes, and a
+/// forwarder's server may still be starting.
 pub async fn run(settings: &Settings, any_node: bool, print: fn(&str)) -> Result<(), Stop> {
     let mut check = Check {
         settings,
@@ -104,7 +106,7 @@ pub async fn run(settings: &Settings, any_node: bool, print: fn(&str)) -> Result
         check.report("ok", "version", STATELESS);
     }
     print(&format!("worker {}", settings.worker));
-    let result = check.worker().await;
+    let result = check.worker(any_node).await;
     check.conclude(&settings.worker.to_string(), result);
     check.first_failure.map_or(Ok(()), Err)
 }
@@ -415,7 +417,7 @@ impl Check<'_> {
     async fn server_key(&self, worker: &Detected) -> Result<(), FailedStep> {
         let status = http::get_any(
             &worker.target,
-            worker.protocol,
+            worker.protocol(),
             PROTECTED_PATH,
             STEP_TIMEOUT,
         )
@@ -476,7 +478,7 @@ impl Check<'_> {
         self.report("", "", advice);
     }
 
-    async fn worker(&self) -> Result<(), FailedStep> {
+    async fn worker(&self, is_installation: bool) -> Result<(), FailedStep> {
         if !self.settings.command.is_empty() {
             self.report(
                 "skipped",
@@ -488,17 +490,13 @@ impl Check<'_> {
         let mut probe = self.settings.health_probe(LastReceived::default());
         match probe.check().await {
             WorkerState::Alive { serving: true } => {
-                let protocol = match (&self.settings.grpc_worker, probe.found().protocol) {
+                let protocol = match (&self.settings.grpc_worker, probe.found().protocol()) {
                     (Some(_), _) | (_, WorkerProtocol::Http1AndGrpc) => "HTTP/1.1 and gRPC",
                     (None, WorkerProtocol::Http2) => "HTTP/2",
                     (None, WorkerProtocol::Http1) => "HTTP/1.1",
                 };
                 self.report("ok", "health", format!("healthy, and supports {protocol}"));
-                if self.settings.host.is_none()
-                    && let Ok(true) =
-                        host::needs_localhost(probe.found(), host::path_to_test(probe.found()))
-                            .await
-                {
+                if self.settings.host.is_none() && host::check(probe.found()).await {
                     self.report("warning", "host", host::PROBLEM);
                     self.report("", "", host::ADVICE);
                 }
@@ -512,6 +510,12 @@ impl Check<'_> {
                     "the worker is running, but fails its health check",
                     "wait until it is ready, or correct --health",
                 ))
+            }
+            WorkerState::Stopped(cause) if is_installation && cause == forwarder::NO_SERVER => {
+                self.report("warning", "health", cause);
+                let advice = "the worker gets calls once its server listens; in a container, that must be on 0.0.0.0";
+                self.report("", "", advice);
+                Ok(())
             }
             WorkerState::Unsure(cause)
             | WorkerState::Unreachable(cause)

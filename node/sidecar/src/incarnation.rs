@@ -22,7 +22,7 @@ use super::tunnel::handover::{Handover, Handovers, SessionTunnels};
 use super::tunnel::links::Links;
 use super::tunnel::routes::Routes;
 use super::tunnel::slots::{Decision, Fence, Slots};
-use super::worker::health::Detected;
+use super::worker::detected::Detected;
 use super::worker::identity::{Identity, Observation, Platform, Verdict};
 use super::worker::{http, model_reads};
 use crate::timeouts;

@@ -523,7 +523,8 @@ impl Settings {
                 .as_ref()
                 .map(|target| port(target, grpc_check)),
         );
-        Probe::new(&self.worker, own, self.dead_after, heard.clone()).with_other_ports(others)
+        Probe::new(&self.worker, own, self.dead_after, heard.clone())
+            .with_other_ports(others, self.grpc_worker.is_some())
     }
 
     /// Reloads the worker key from its file. Falls back to the key from startup if the file can't be read.

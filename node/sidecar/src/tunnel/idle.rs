@@ -39,11 +39,17 @@ pub(crate) async fn run(incarnation: Arc<WorkerIncarnation>) {
 
 async fn serve(incarnation: Arc<WorkerIncarnation>, mut idle: NodeLink) {
     let counted = incarnation.counters.spares_open.enter();
-    let open = match incarnation
-        .ended
-        .run_until_cancelled(next_order(&mut idle))
-        .await
-    {
+    let reported = idle.support;
+    let mut support = incarnation.worker.support.subscribe();
+    let order = async {
+        tokio::select! {
+            biased;
+            // The node replaces the link, and the new CONNECT has the current properties.
+            _ = support.wait_for(|now| *now != reported) => Err(io::Error::other("the worker's protocol has changed")),
+            order = next_order(&mut idle) => order,
+        }
+    };
+    let open = match incarnation.ended.run_until_cancelled(order).await {
         Some(Ok(open)) => open,
         Some(Err(error)) => return tracing::debug!(%error, "an idle link has ended"),
         None => {

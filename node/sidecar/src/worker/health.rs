@@ -6,25 +6,26 @@
 //! A check on another port, including the one of `--grpc-worker`, only decides whether the worker accepts work.
 //! Liveness is always determined on its main port.
 //!
-//! No connection is left open without a request, because it would block a server that handles one connection at a time.
+//! Only [`forwarder`] leaves a connection without a request, because that blocks a server that handles one at a time.
 
+use super::detected::Detected;
 use super::http::{self, HEALTH_PATH, HealthPath};
 use super::identity::processes::Owners;
 use super::identity::{Identity, Observation, Platform, Sockets, Verdict};
-use super::protocol;
-use super::silence::Silence;
+use super::protocol::{self, Support};
 use super::target::{Connection, Target};
-use bytes::{BufMut as _, Bytes, BytesMut};
+use super::{forwarder, grpc_health};
+use bytes::Bytes;
 use h2::client::SendRequest;
 use pontoon_net::socket::TcpStream;
 use pontoon_net::{clock, platform, tasks};
 use pontoon_proto::connect::WorkerProtocol;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 /// Timeout of one health check.
 const WITHIN: Duration = Duration::from_secs(2).saturating_add(platform::REFUSAL_DELAY);
@@ -34,6 +35,9 @@ pub(crate) const REFUSES: &str = "the port refuses connections";
 
 /// Timeout for protocol detection, after which the worker is assumed to use HTTP/1.1.
 const SILENT_MAX: Duration = Duration::from_secs(15);
+
+/// The pause before a detection is repeated again. Its request is an error for an HTTP/1.1 server.
+const DETECTION_PAUSE: Duration = Duration::from_secs(5);
 
 /// Maximum length of a service's name in a gRPC health check, so that its length takes one byte.
 const SERVICE_MAX: usize = 127;
@@ -104,25 +108,19 @@ impl LastReceived {
 
 /// The result of one check.
 #[derive(Debug)]
-enum CheckResult {
+pub(super) enum CheckResult {
     Serving,
     NotServing,
     /// The worker responds, but not as the configured check requires.
     Wrong(String),
     /// The connection was refused.
     Refused,
+    /// A forwarder has accepted it, and has no server.
+    NoServer,
     /// The worker is unreachable.
     Failed(String),
     /// The worker accepts connections, but doesn't respond.
     Busy(String),
-}
-
-/// The result of detecting the worker's address and protocol.
-enum ProbeOutcome {
-    Known,
-    Unreachable(io::Error),
-    /// The worker accepts connections, but doesn't respond.
-    Unresponsive,
 }
 
 /// The worker's state after a check.
@@ -143,19 +141,6 @@ pub(crate) enum WorkerState {
     Dead(String),
 }
 
-/// The properties of a live worker that the checks have detected.
-#[derive(Clone, Debug)]
-pub(crate) struct Detected {
-    /// The address that responded: a name may resolve to several.
-    pub(crate) target: Target,
-    /// Its protocol.
-    pub(crate) protocol: WorkerProtocol,
-    pub(crate) identity: Identity,
-    /// The first result of `GET /health` other than 503, with [`Check::Auto`].
-    pub(crate) health_path: Arc<OnceLock<HealthPath>>,
-    pub(crate) silence: Arc<Silence>,
-}
-
 /// Checks one worker.
 pub(crate) struct Probe {
     target: Target,
@@ -169,6 +154,10 @@ pub(crate) struct Probe {
     accepted: bool,
     found: Detected,
     has_detected: bool,
+    /// The earliest time at which a doubt repeats the detection.
+    detect_again_at: Instant,
+    /// The last check has found no server behind the port.
+    has_no_server: bool,
     /// The start of protocol detection, which times out after `SILENT_MAX`.
     silent_since: Option<Instant>,
     kept: Option<KeptConnection>,
@@ -177,6 +166,8 @@ pub(crate) struct Probe {
     broke: bool,
     /// The checks on other ports.
     other_ports: Vec<Probe>,
+    /// The last of them is that of `--grpc-worker`.
+    has_grpc_port: bool,
     loading: Loading,
     /// Its HTTP/2 port has responded with a gRPC status.
     is_grpc: bool,
@@ -212,19 +203,16 @@ impl Probe {
             last_received,
             was_alive: false,
             accepted: false,
-            found: Detected {
-                target: target.clone(),
-                protocol: WorkerProtocol::Http1,
-                identity: Identity::Port,
-                health_path: Arc::default(),
-                silence: Arc::default(),
-            },
+            found: Detected::new(target),
             has_detected: false,
+            detect_again_at: clock::now(),
+            has_no_server: false,
             silent_since: None,
             kept: None,
             owners: Owners::default(),
             broke: false,
             other_ports: Vec::new(),
+            has_grpc_port: false,
             loading: Loading::Unknown,
             is_grpc: false,
         }
@@ -237,17 +225,19 @@ impl Probe {
         silence: Duration,
         heard: LastReceived,
     ) -> Self {
-        let mut probe = Self::new(port, check, silence, heard);
+        let probe = Self::new(port, check, silence, heard);
         if !matches!(probe.check, Check::Http(_)) {
-            probe.found.protocol = WorkerProtocol::Http2;
+            let support = &probe.found.support;
+            support.send_modify(|support| support.protocol = WorkerProtocol::Http2);
         }
         probe
     }
 
     /// The worker serves only while these checks pass too.
-    pub(crate) fn with_other_ports(self, other_ports: Vec<Probe>) -> Self {
+    pub(crate) fn with_other_ports(self, other_ports: Vec<Probe>, has_grpc_port: bool) -> Self {
         Self {
             other_ports,
+            has_grpc_port,
             ..self
         }
     }
@@ -268,7 +258,7 @@ impl Probe {
             self.dead_after,
             self.last_received.clone(),
         )
-        .with_other_ports(others.collect());
+        .with_other_ports(others.collect(), self.has_grpc_port);
     }
 
     /// The worker's detected properties; valid once a check has found it alive.
@@ -276,7 +266,7 @@ impl Probe {
         &self.found
     }
 
-    /// Waits until the open connection closes, or a process of the worker exits.
+    /// Waits until the open connection closes, a process of the worker exits, or the detection is doubted.
     pub(crate) async fn closed(&mut self) {
         let closed = async {
             match &mut self.kept {
@@ -284,7 +274,13 @@ impl Probe {
                 None => std::future::pending().await,
             }
         };
+        let doubted = async {
+            sleep_until(self.detect_again_at).await;
+            let mut is_doubted = self.found.is_doubted.subscribe();
+            let _sender_is_kept = is_doubted.wait_for(|is_doubted| *is_doubted).await;
+        };
         tokio::select! {
+            () = doubted => {}
             () = closed => {
                 let mut kept = self.kept.take();
                 let graceful = kept.as_mut().is_none_or(|kept| said_goaway(&mut kept.sender));
@@ -297,24 +293,15 @@ impl Probe {
     /// Checks the worker.
     pub(crate) async fn check(&mut self) -> WorkerState {
         self.accepted = self.kept.is_some();
-        if !self.has_detected {
-            match self.detect().await {
-                ProbeOutcome::Known => self.has_detected = true,
-                // The worker may start in a moment, so the next check repeats the detection.
-                ProbeOutcome::Unreachable(error) => {
-                    return match unreachable(&error) {
-                        CheckResult::Failed(cause) => WorkerState::Unsure(cause),
-                        _ => WorkerState::Stopped(REFUSES.to_owned()),
-                    };
-                }
-                ProbeOutcome::Unresponsive => {
-                    let cause =
-                        "the worker accepts connections, but its protocol is not detected yet";
-                    return WorkerState::Unsure(cause.to_owned());
-                }
-            }
+        if let Err(state) = self.detect().await {
+            return state;
         }
-        let mut finding = match timeout(WITHIN, self.ask()).await {
+        // The request may be repeated after a silent connection.
+        let limit = match self.check {
+            Check::Http(_) => WITHIN + forwarder::SILENCE,
+            _ => WITHIN,
+        };
+        let mut finding = match timeout(limit, self.ask()).await {
             Ok(CheckResult::Failed(cause)) if self.accepted => CheckResult::Busy(cause),
             Ok(finding) => finding,
             Err(_) if self.accepted => {
@@ -333,15 +320,17 @@ impl Probe {
                 return WorkerState::Stopped("it was restarted".to_owned());
             }
         }
-        if matches!(finding, CheckResult::Serving) && self.is_loading().await {
-            finding = CheckResult::NotServing;
+        if matches!(finding, CheckResult::Serving) {
+            finding = self.check_loading().await;
         }
         for other in &mut self.other_ports {
             if matches!(finding, CheckResult::Serving) {
                 finding = other.ask_other_port().await;
             }
         }
+        self.copy_grpc_limit();
         match finding {
+            CheckResult::NoServer => self.without_server(),
             CheckResult::Serving => self.check_alive(now, true).await,
             CheckResult::NotServing => self.check_alive(now, false).await,
             // The worker is alive, but gets no new work until it passes the check.
@@ -362,6 +351,28 @@ impl Probe {
         }
     }
 
+    /// The verdict on a port that closes its new connections. That is like a refusal, unless the server is only at its limit.
+    fn without_server(&mut self) -> WorkerState {
+        self.has_no_server = true;
+        let cause = forwarder::NO_SERVER.to_owned();
+        if self.was_alive && (self.kept.is_some() || !self.found.connections.is_empty()) {
+            WorkerState::Unreachable(cause)
+        } else {
+            WorkerState::Stopped(cause)
+        }
+    }
+
+    /// Takes the stream limit from the connection to the port of `--grpc-worker`, which has received a response.
+    fn copy_grpc_limit(&self) {
+        let port = self.other_ports.last().filter(|_| self.has_grpc_port);
+        if let Some(kept) = port.and_then(|port| port.kept.as_ref()) {
+            let limit = u32::try_from(kept.sender.current_max_send_streams()).ok();
+            let update =
+                |support: &mut Support| std::mem::replace(&mut support.streams_max, limit) != limit;
+            self.found.support.send_if_modified(update);
+        }
+    }
+
     /// The verdict on a remote worker that no connection has reached.
     async fn without_connection(&self, cause: String) -> WorkerState {
         if !self.was_alive {
@@ -377,10 +388,10 @@ impl Probe {
         WorkerState::Unreachable(cause)
     }
 
-    /// Whether an HTTP worker that has never passed [`Check::Auto`] is still loading. Only 503 means that.
-    async fn is_loading(&mut self) -> bool {
+    /// Checks whether an HTTP worker that has never passed [`Check::Auto`] is still loading. Only 503 means that.
+    async fn check_loading(&mut self) -> CheckResult {
         if self.check != Check::Auto || self.loading == Loading::Done || self.is_grpc {
-            return false;
+            return CheckResult::Serving;
         }
         let target = &self.found.target;
         let read = http::HEALTH_START;
@@ -389,29 +400,26 @@ impl Probe {
                 http::fetch_over_open(kept.sender.clone(), target, HEALTH_PATH, read, WITHIN).await
             }
             None => {
-                http::fetch(
-                    target,
-                    WorkerProtocol::Http1,
-                    target.host(),
-                    HEALTH_PATH,
-                    read,
-                    WITHIN,
-                )
-                .await
+                http::fetch_health(target, WorkerProtocol::Http1, HEALTH_PATH, read, WITHIN).await
             }
         };
+        match &response {
+            Ok(_) => self.found.is_assumed.store(false, Ordering::Relaxed),
+            Err(error) if forwarder::has_no_server(error) => return CheckResult::NoServer,
+            Err(_) => {}
+        }
         let path = HealthPath::of(&response);
         if path != HealthPath::Unknown || response.is_err() {
-            self.found.health_path.get_or_init(|| path);
+            *self.found.health_path.lock() = Some(path);
             self.loading = Loading::Done;
-            return false;
+            return CheckResult::Serving;
         }
         if std::mem::replace(&mut self.loading, Loading::Reported) == Loading::Unknown {
             tracing::warn!(
                 "GET {HEALTH_PATH} returned 503, so the worker counts as loading and gets no calls yet; if that status means something else, use --health tcp"
             );
         }
-        true
+        CheckResult::NotServing
     }
 
     /// Runs the check of a live worker on another port. Any failure, even a timeout, only takes it out of service.
@@ -419,6 +427,7 @@ impl Probe {
         let cause = match timeout(WITHIN, self.ask()).await {
             Err(_) => "request timed out".to_owned(),
             Ok(CheckResult::Refused) => REFUSES.to_owned(),
+            Ok(CheckResult::NoServer) => forwarder::NO_SERVER.to_owned(),
             Ok(CheckResult::Failed(cause) | CheckResult::Busy(cause)) => cause,
             Ok(finding) => return finding,
         };
@@ -439,7 +448,9 @@ impl Probe {
     /// Compares the listeners after a check with the worker's identity.
     fn judge(&mut self, finding: &CheckResult, sockets: Option<&Sockets>) -> Verdict {
         let observation = match finding {
-            CheckResult::Failed(_) | CheckResult::Busy(_) => return Verdict::Same,
+            CheckResult::Failed(_) | CheckResult::Busy(_) | CheckResult::NoServer => {
+                return Verdict::Same;
+            }
             CheckResult::Refused => Observation::Refused { sockets },
             _ => Observation::Accepted {
                 sockets,
@@ -449,53 +460,79 @@ impl Probe {
         self.found.identity.judge(Platform::current(), observation)
     }
 
-    /// Detects which of the worker's addresses responds, and its protocol.
-    async fn detect(&mut self) -> ProbeOutcome {
-        let dial = |protocol| self.target.dial(WITHIN, protocol);
-        let connection = match dial(WorkerProtocol::Http2).await {
-            Ok(connection) => connection,
-            Err(error) if !self.target.has_tls() => return ProbeOutcome::Unreachable(error),
-            // A TLS server may reject a protocol that it doesn't support, or it may have just begun to listen.
-            Err(_) => match (
-                dial(WorkerProtocol::Http1).await,
-                dial(WorkerProtocol::Http2).await,
-            ) {
-                (Err(error), _) => return ProbeOutcome::Unreachable(error),
-                (Ok(_), Ok(connection)) => connection,
-                (Ok(connection), Err(_)) => {
-                    self.found.target = self.target.pinned(&connection);
-                    self.found.protocol = WorkerProtocol::Http1;
-                    return ProbeOutcome::Known;
-                }
-            },
-        };
-        self.found.target = self.target.pinned(&connection);
-        let spoken = match self.check {
-            Check::Grpc(_) => Some(WorkerProtocol::Http2),
-            _ => match protocol::detect(connection).await {
-                Ok(spoken) => spoken,
-                // Some HTTP/1.1 servers close without a response, but so does any process that is killed.
-                Err(_) => match dial(WorkerProtocol::Http2).await {
-                    Ok(again) => protocol::detect(again)
-                        .await
-                        .unwrap_or(Some(WorkerProtocol::Http1)),
-                    Err(error) => return ProbeOutcome::Unreachable(error),
-                },
-            },
-        };
+    /// Detects the worker's address and protocol if they are unknown or doubted. An error is the result of the whole check.
+    async fn detect(&mut self) -> Result<(), WorkerState> {
+        let found = &self.found;
+        let is_doubted = *found.is_doubted.borrow() || found.is_assumed.load(Ordering::Relaxed);
+        let is_due = is_doubted && clock::now() >= self.detect_again_at;
+        if !std::mem::take(&mut self.has_no_server) && self.has_detected && !is_due {
+            return Ok(());
+        }
+        found.is_doubted.send_replace(false);
+        if !self.has_detected {
+            return self.detect_first().await;
+        }
+        let detected = protocol::detect(&found.target, WITHIN).await;
+        self.detect_again_at = clock::now() + DETECTION_PAUSE;
+        match detected {
+            Ok((_, Some(support))) => self.set_support(support),
+            Err(error) if forwarder::has_no_server(&error) => return Err(self.without_server()),
+            // The check itself finds out whether the worker is busy or gone.
+            Ok((_, None)) | Err(_) => {}
+        }
+        Ok(())
+    }
+
+    async fn detect_first(&mut self) -> Result<(), WorkerState> {
+        // The worker may start in a moment, so the next check repeats a detection that has failed.
+        let detected = protocol::detect(&self.target, WITHIN).await;
+        let (target, support) = detected.map_err(|error| match unreachable(&error) {
+            CheckResult::Failed(cause) => WorkerState::Unsure(cause),
+            CheckResult::NoServer => self.without_server(),
+            _ => WorkerState::Stopped(REFUSES.to_owned()),
+        })?;
+        self.found.target = target;
         let since = *self.silent_since.get_or_insert_with(clock::now);
-        self.found.protocol = match spoken {
-            Some(protocol) => protocol,
-            None if since.elapsed() < SILENT_MAX => return ProbeOutcome::Unresponsive,
-            None => WorkerProtocol::Http1,
-        };
-        ProbeOutcome::Known
+        let is_configured = matches!(self.check, Check::Grpc(_));
+        if support.is_none() && !is_configured && since.elapsed() < SILENT_MAX {
+            let cause = "the worker accepts connections, but its protocol is not detected yet";
+            return Err(WorkerState::Unsure(cause.to_owned()));
+        }
+        self.set_support(support.unwrap_or(Support::HTTP1));
+        let is_assumed = &self.found.is_assumed;
+        is_assumed.store(support.is_none(), Ordering::Relaxed);
+        self.has_detected = true;
+        Ok(())
+    }
+
+    fn set_support(&mut self, mut support: Support) {
+        let before = *self.found.support.borrow();
+        if matches!(self.check, Check::Grpc(_)) {
+            support.protocol = WorkerProtocol::Http2;
+        }
+        if self.has_grpc_port {
+            support.streams_max = before.streams_max;
+        }
+        self.found.is_assumed.store(false, Ordering::Relaxed);
+        if support != before {
+            self.found.support.send_replace(support);
+        }
+        if self.has_detected && support.protocol != before.protocol {
+            tracing::info!(
+                protocol = support.protocol.label(),
+                "the worker has another protocol than was detected; its sessions continue"
+            );
+            *self.found.health_path.lock() = None;
+            self.loading = Loading::Unknown;
+            self.is_grpc = false;
+            self.kept = None;
+        }
     }
 
     async fn ask(&mut self) -> CheckResult {
         let service = match &self.check {
             Check::Grpc(service) => Some(service.clone()),
-            Check::Auto | Check::Alive if self.found.protocol == WorkerProtocol::Http2 => {
+            Check::Auto | Check::Alive if self.found.protocol() == WorkerProtocol::Http2 => {
                 Some(String::new())
             }
             _ => None,
@@ -508,19 +545,28 @@ impl Probe {
                     Err(error) => return unreachable(&error),
                 },
             };
-            return match grpc(sender, self.target.host(), &service, &mut self.is_grpc).await {
+            return match grpc_health::check(sender, self.target.host(), &service, &mut self.is_grpc)
+                .await
+            {
                 // These checks accept any response.
                 Ok(CheckResult::Wrong(_)) if !matches!(self.check, Check::Grpc(_)) => {
                     CheckResult::Serving
                 }
                 Ok(finding) => finding,
-                Err(error) => CheckResult::Failed(error.to_string()),
+                Err(error) => {
+                    self.found.doubt();
+                    CheckResult::Failed(error.to_string())
+                }
             };
         }
         if let Check::Http(path) = &self.check {
             let silence = &self.found.silence;
             silence.on_request(clock::now());
-            let answer = http::get(&self.found.target, path, WITHIN).await;
+            let target = &self.found.target;
+            let read = http::Read::Headers;
+            let answer =
+                http::fetch_health(target, WorkerProtocol::Http1, path, read, WITHIN).await;
+            let answer = answer.map(|response| response.status());
             silence.on_result(self.was_alive && http::has_timed_out(&answer), clock::now());
             return match answer {
                 Ok(status) if status.is_success() => CheckResult::Serving,
@@ -531,6 +577,7 @@ impl Probe {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                     CheckResult::Refused
                 }
+                Err(error) if forwarder::has_no_server(&error) => CheckResult::NoServer,
                 Err(error) => {
                     // A new connection shows whether the connect or the request failed.
                     self.accepted = self.dial().await.is_ok();
@@ -551,7 +598,7 @@ impl Probe {
     }
 
     async fn dial(&self) -> io::Result<Connection> {
-        self.found.target.dial(WITHIN, self.found.protocol).await
+        self.found.target.dial(WITHIN, self.found.protocol()).await
     }
 
     /// Opens the HTTP/2 connection that stays open.
@@ -580,6 +627,7 @@ impl Probe {
 fn unreachable(error: &io::Error) -> CheckResult {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => CheckResult::Refused,
+        _ if forwarder::has_no_server(error) => CheckResult::NoServer,
         _ => CheckResult::Failed(error.to_string()),
     }
 }
@@ -591,77 +639,6 @@ fn said_goaway(sender: &mut SendRequest<Bytes>) -> bool {
         std::task::Poll::Ready(Err(error)) => error.is_go_away(),
         _ => false,
     }
-}
-
-/// gRPC's status "unimplemented".
-const UNIMPLEMENTED: &[u8] = b"12";
-
-/// One uncompressed gRPC message: `HealthCheckRequest`, whose only field is the service's name.
-fn health_request(service: &str) -> Bytes {
-    let mut field = BytesMut::new();
-    if !service.is_empty() {
-        field.put_u8(0x0a);
-        field.put_u8(service.len() as u8);
-        field.put_slice(service.as_bytes());
-    }
-    let mut message = BytesMut::new();
-    message.put_u8(0);
-    message.put_u32(field.len() as u32);
-    message.put_slice(&field);
-    message.freeze()
-}
-
-/// One `grpc.health.v1.Health/Check`. Sets `is_grpc` if the response has a gRPC status.
-async fn grpc(
-    sender: SendRequest<Bytes>,
-    authority: &str,
-    service: &str,
-    is_grpc: &mut bool,
-) -> Result<CheckResult, h2::Error> {
-    let request = ::http::Request::post(format!("http://{authority}/grpc.health.v1.Health/Check"))
-        .header("content-type", "application/grpc")
-        .header("te", "trailers")
-        .body(());
-    let Ok(request) = request else {
-        return Ok(CheckResult::Failed(
-            "the worker's address can't be used in a URL".to_owned(),
-        ));
-    };
-    let (answer, mut body) = sender.ready().await?.send_request(request, false)?;
-    body.send_data(health_request(service), true)?;
-    let answer = answer.await?;
-    let mut status = answer.headers().get("grpc-status").cloned();
-    let http_status = answer.status();
-    let mut body = answer.into_body();
-    let mut message = Vec::new();
-    while let Some(data) = body.data().await {
-        let data = data?;
-        body.flow_control().release_capacity(data.len())?;
-        if message.len() < 64 {
-            message.extend_from_slice(&data);
-        }
-    }
-    if let Some(trailers) = body.trailers().await? {
-        status = trailers.get("grpc-status").cloned().or(status);
-    }
-    let status = status.as_ref().map(|value| value.as_bytes());
-    *is_grpc |= status.is_some();
-    Ok(match (status, message.get(5..7)) {
-        // Field 1, status: 1 is SERVING.
-        (Some(b"0"), Some([0x08, 1])) => CheckResult::Serving,
-        (Some(b"0"), _) => CheckResult::NotServing,
-        (Some(UNIMPLEMENTED), _) => CheckResult::Serving,
-        (Some(status), _) => {
-            let status = String::from_utf8_lossy(status);
-            CheckResult::Wrong(format!(
-                "the gRPC health check returned status {status}; --health grpc:SERVICE checks one service, and \
-                 --health auto accepts any response"
-            ))
-        }
-        (None, _) => CheckResult::Wrong(format!(
-            "the response is not gRPC: HTTP status {http_status}; --health auto accepts any response"
-        )),
-    })
 }
 
 #[cfg(test)]
@@ -688,12 +665,6 @@ mod tests {
         for wrong in ["http:a", "grpc:/a", "grpc:", "", "http"] {
             assert_eq!(Check::parse(wrong), None, "{wrong}");
         }
-    }
-
-    #[test]
-    fn a_health_request_names_its_service() {
-        assert_eq!(health_request("")[..], [0, 0, 0, 0, 0]);
-        assert_eq!(health_request("a.B")[..], *b"\0\0\0\0\x05\x0a\x03a.B");
     }
 
     /// Proves K-HLT-1b.

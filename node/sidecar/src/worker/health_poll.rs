@@ -3,7 +3,7 @@
 //! The poll may be expensive: SGLang generates a token for it, and returns 503 only after 20 s. So it runs apart from the liveness
 //! check, with a long timeout and a pause after each.
 
-use super::health::Detected;
+use super::detected::Detected;
 use super::http::{self, HealthPath};
 use crate::incarnation::WorkerIncarnation;
 use ::http::StatusCode;
@@ -28,22 +28,28 @@ pub(crate) async fn run(incarnation: Arc<WorkerIncarnation>) {
 
 async fn poll(incarnation: &WorkerIncarnation) {
     let worker = &incarnation.worker;
-    let mut known = None;
+    let mut is_first = true;
     loop {
         sleep(PAUSE).await;
-        let path = match known.or_else(|| worker.health_path.get().copied()) {
-            // The worker is still loading, or has another health check.
-            None => continue,
-            Some(HealthPath::Absent) => return,
+        let path = match worker.health_path() {
+            // The worker is still loading, has another health check, or lacks the path.
+            None | Some(HealthPath::Absent) => continue,
             // The first request had the short timeout of the liveness check.
             Some(HealthPath::Unknown) => {
-                known = Some(find_path(worker, known.is_none()).await);
+                let found = find_path(worker, std::mem::take(&mut is_first)).await;
+                // A detection may have begun again meanwhile.
+                if let Some(path @ HealthPath::Unknown) = &mut *worker.health_path.lock() {
+                    *path = found;
+                }
                 continue;
             }
             Some(HealthPath::Present(path)) => path,
         };
         worker.silence.on_request(clock::now());
-        let status = http::get_any(&worker.target, worker.protocol, path, TIMEOUT).await;
+        let status = http::get_any(&worker.target, worker.protocol(), path, TIMEOUT).await;
+        if status.is_err() && !http::has_timed_out(&status) {
+            worker.doubt();
+        }
         worker
             .silence
             .on_result(http::has_timed_out(&status), clock::now());
@@ -69,16 +75,8 @@ async fn poll(incarnation: &WorkerIncarnation) {
 /// Repeats the first request with the long timeout. LiteLLM may exceed even that, so after the first timeout it is asked by name.
 async fn find_path(worker: &Detected, is_first: bool) -> HealthPath {
     let target = &worker.target;
-    let get = |path| {
-        http::fetch(
-            target,
-            worker.protocol,
-            target.host(),
-            path,
-            http::HEALTH_START,
-            TIMEOUT,
-        )
-    };
+    let get =
+        |path| http::fetch_health(target, worker.protocol(), path, http::HEALTH_START, TIMEOUT);
     let response = get(http::HEALTH_PATH).await;
     let found = HealthPath::of(&response);
     let (path, text) = LIVELINESS;

@@ -1,7 +1,7 @@
 //! Detects a worker that rejects a public `Host` header and accepts `localhost`, as Ollama and Jupyter do on loopback
 //! (K-MOD-2). Then applies `--host localhost` if its version has `--models`, and otherwise logs a warning.
 
-use super::health::Detected;
+use super::detected::Detected;
 use super::http::{self, HealthPath};
 use crate::incarnation::{LOCALHOST, WorkerIncarnation};
 use std::io;
@@ -16,6 +16,8 @@ pub(crate) const PROBLEM: &str =
 
 pub(crate) const ADVICE: &str = "add `--host localhost`, unless the worker allows your endpoint's name or its version has --models";
 
+const MISSING_PATH: &str = "/pontoon-host-check";
+
 /// The timeout of each request.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -23,10 +25,10 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const WELCOME_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// Whether the worker rejects `path` for a public host only.
-pub(crate) async fn needs_localhost(worker: &Detected, path: &str) -> io::Result<bool> {
+async fn needs_localhost(worker: &Detected, path: &str) -> io::Result<bool> {
     let rejects = async |host| {
         let read = http::Read::Headers;
-        let response = http::fetch(&worker.target, worker.protocol, host, path, read, TIMEOUT);
+        let response = http::fetch(&worker.target, worker.protocol(), host, path, read, TIMEOUT);
         match response.await?.status().as_u16() {
             // The worker is still loading.
             500.. => Err(io::Error::other("server error")),
@@ -52,11 +54,21 @@ pub(crate) async fn detect(incarnation: &WorkerIncarnation, path: &str) {
 }
 
 /// The path with which a worker without a list of models is tested.
-pub(crate) fn path_to_test(worker: &Detected) -> &'static str {
-    match worker.health_path.get() {
+fn health_path(worker: &Detected) -> &'static str {
+    match worker.health_path() {
         Some(HealthPath::Present(path)) => path,
         _ => http::HEALTH_PATH,
     }
+}
+
+/// The test of `--check`. It also requests a path that doesn't exist, because MLflow exempts its health path.
+pub(crate) async fn check(worker: &Detected) -> bool {
+    for path in [health_path(worker), MISSING_PATH] {
+        if let Ok(true) = needs_localhost(worker, path).await {
+            return true;
+        }
+    }
+    false
 }
 
 /// Logs the problem for other versions. Only workers that have responded to the default health check's request are tested.
@@ -64,11 +76,10 @@ pub(crate) async fn warn(incarnation: Arc<WorkerIncarnation>) {
     if incarnation.settings.host.is_none()
         && incarnation
             .worker
-            .health_path
-            .get()
-            .is_some_and(|path| *path != HealthPath::Unknown)
+            .health_path()
+            .is_some_and(|path| path != HealthPath::Unknown)
         && let Ok(true) =
-            needs_localhost(&incarnation.worker, path_to_test(&incarnation.worker)).await
+            needs_localhost(&incarnation.worker, health_path(&incarnation.worker)).await
     {
         tracing::warn!("{PROBLEM}: {ADVICE}");
     }

@@ -1,6 +1,7 @@
 //! The HTTP client for the sidecar's own requests to its worker, for health checks, models, `--on-end` and `--on-drain`. Over
 //! HTTP/1.1 each has its own connection.
 
+use super::forwarder;
 use super::target::Target;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode, header};
@@ -23,7 +24,7 @@ pub(crate) enum HealthPath {
     /// [`HEALTH_PATH`] has returned 200, or the server is known to need this path instead.
     Present(&'static str),
     Absent,
-    /// The request has timed out, or returned 503.
+    /// The request has timed out, reached no server, or returned 503.
     Unknown,
 }
 
@@ -33,6 +34,7 @@ impl HealthPath {
         let response = match result {
             Ok(response) => response,
             Err(error) if error.kind() == io::ErrorKind::TimedOut => return Self::Unknown,
+            Err(error) if forwarder::has_no_server(error) => return Self::Unknown,
             Err(_) => return Self::Absent,
         };
         if let Some((server, path)) = known_servers::other_health_path(response.body()) {
@@ -57,15 +59,6 @@ fn request(worker: &Target, uri: &str) -> http::request::Builder {
     }
 }
 
-/// Sends a GET request to a worker; returns the status.
-pub(crate) async fn get(worker: &Target, path: &str, within: Duration) -> io::Result<StatusCode> {
-    let request = request(worker, path)
-        .header(header::HOST, worker.host())
-        .body(Bytes::new())
-        .map_err(io::Error::other)?;
-    exchange(worker.dial(within, WorkerProtocol::Http1), request, within).await
-}
-
 pub(crate) fn has_timed_out(result: &io::Result<StatusCode>) -> bool {
     matches!(result, Err(error) if error.kind() == io::ErrorKind::TimedOut)
 }
@@ -83,7 +76,7 @@ pub(crate) async fn fetch_over_open(
     tokio::time::timeout(within, exchange_over_http2(sender, request, read)).await?
 }
 
-/// As [`get`], on a new connection in the worker's protocol.
+/// As [`fetch`] for the worker's own host; returns the status.
 pub(crate) async fn get_any(
     worker: &Target,
     protocol: WorkerProtocol,
@@ -104,23 +97,48 @@ pub(crate) async fn fetch(
     within: Duration,
 ) -> io::Result<Response<Bytes>> {
     let run = async {
-        if protocol == WorkerProtocol::Http2 {
-            let request = request(worker, &format!("http://{host}{path}")).body(());
-            let request = request.map_err(io::Error::other)?;
-            return fetch_over_http2(worker.dial(within, protocol).await?, request, read).await;
-        }
-        let request = request(worker, path).header(header::HOST, host);
-        let request = request.body(Bytes::new()).map_err(io::Error::other)?;
-        http1::send(
-            worker.dial(within, WorkerProtocol::Http1).await?,
-            request,
-            read,
-        )
-        .await
+        let stream = worker.dial(within, protocol).await?;
+        fetch_on(stream, worker, protocol, host, path, read).await
     };
-    tokio::time::timeout(within, run)
-        .await
-        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "request timed out"))?
+    in_time(within, run).await
+}
+
+/// As [`fetch`] for the worker's own host. It also detects a port without a server, which takes more time than `within`.
+pub(super) async fn fetch_health(
+    worker: &Target,
+    protocol: WorkerProtocol,
+    path: &str,
+    read: Read,
+    within: Duration,
+) -> io::Result<Response<Bytes>> {
+    let dial = || worker.dial(within, protocol);
+    let fetch = |stream| fetch_on(stream, worker, protocol, worker.host(), path, read);
+    forwarder::send(dial().await?, dial(), |stream| {
+        in_time(within, fetch(stream))
+    })
+    .await
+}
+
+async fn fetch_on(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    worker: &Target,
+    protocol: WorkerProtocol,
+    host: &str,
+    path: &str,
+    read: Read,
+) -> io::Result<Response<Bytes>> {
+    if protocol == WorkerProtocol::Http2 {
+        let request = request(worker, &format!("http://{host}{path}")).body(());
+        return fetch_over_http2(stream, request.map_err(io::Error::other)?, read).await;
+    }
+    let request = request(worker, path).header(header::HOST, host);
+    let request = request.body(Bytes::new()).map_err(io::Error::other)?;
+    http1::send(stream, request, read).await
+}
+
+async fn in_time<T>(within: Duration, run: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let result = clock::within(within, run).await;
+    result.unwrap_or_else(|| Err(io::Error::new(io::ErrorKind::TimedOut, "request timed out")))
 }
 
 async fn fetch_over_http2(
@@ -182,19 +200,9 @@ pub(crate) async fn send_json(
         .header(header::CONTENT_TYPE, "application/json")
         .body(Bytes::from(json))
         .map_err(io::Error::other)?;
-    exchange(socket::dial(&address, within), request, within).await
-}
-
-async fn exchange(
-    dial: impl Future<Output = io::Result<impl AsyncRead + AsyncWrite + Unpin>>,
-    request: Request<Bytes>,
-    within: Duration,
-) -> io::Result<StatusCode> {
     let run = async {
-        let response = http1::send(dial.await?, request, http1::Read::Headers).await?;
-        Ok(response.status())
+        let stream = socket::dial(&address, within).await?;
+        Ok(http1::send(stream, request, Read::Headers).await?.status())
     };
-    tokio::time::timeout(within, run)
-        .await
-        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "request timed out"))?
+    in_time(within, run).await
 }

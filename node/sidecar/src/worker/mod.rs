@@ -1,15 +1,19 @@
 //! Runs, connects to and monitors the worker beside this sidecar.
 //!
-//! [`target`] connects to it, and [`protocol`] detects whether it supports HTTP/2. [`health`] detects that it has died, and
-//! [`identity`] that it has restarted. [`child`] runs it below a [`supervisor`] if the sidecar is given its command,
+//! [`target`] connects to it, [`protocol`] detects whether it supports HTTP/2, and [`forwarder`] whether its port has a server.
+//! [`detected`] keeps the results. [`health`] detects that it has died, and [`identity`] that it has restarted.
+//! [`child`] runs it below a [`supervisor`] if the sidecar is given its command,
 //! and no other server has its [`port`].
 //! [`health_poll`] and [`canary`] detect an engine that fails or hangs behind a live server. [`drain_hook`] notifies it of drains.
 
 mod backlog;
 pub(crate) mod canary;
 pub(crate) mod child;
+pub(crate) mod detected;
 pub(crate) mod drain_hook;
 pub(crate) mod first_start;
+pub(crate) mod forwarder;
+mod grpc_health;
 pub mod health;
 pub(crate) mod health_poll;
 pub(crate) mod host;

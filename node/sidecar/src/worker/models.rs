@@ -145,7 +145,7 @@ async fn fetch(incarnation: &WorkerIncarnation) -> Result<Vec<Value>, String> {
     let worker = &incarnation.worker;
     let read = http::Read::Body(BODY_MAX);
     let host = incarnation.host().unwrap_or(worker.target.host());
-    let response = http::fetch(&worker.target, worker.protocol, host, PATH, read, TIMEOUT).await;
+    let response = http::fetch(&worker.target, worker.protocol(), host, PATH, read, TIMEOUT).await;
     let response = response.map_err(|error| error.to_string())?;
     if response.status() == StatusCode::UNAUTHORIZED {
         return Err("status 401: give the server's key with --server-key-file".to_owned());

@@ -1,8 +1,9 @@
 //! Detects the worker's protocol: it supports HTTP/2 if it responds to the HTTP/2 preface with SETTINGS.
 //!
-//! This is tested once per worker incarnation, on a separate connection, because an HTTP/1.1 server responds with an
-//! error and closes it.
+//! This is tested on a separate connection, because an HTTP/1.1 server responds with an error and closes it.
 
+use super::forwarder;
+use super::target::Target;
 use pontoon_proto::connect::PREFACE;
 use pontoon_proto::connect::WorkerProtocol;
 use std::io;
@@ -20,32 +21,84 @@ const EMPTY_SETTINGS: &[u8; HEAD] = &[0, 0, 0, SETTINGS, 0, 0, 0, 0, 0];
 const HEAD: usize = 9;
 const SETTINGS: u8 = 4;
 
-/// Detects the worker's protocol on a new connection. Returns `None` after a timeout, because the worker may be busy.
+/// The id of `SETTINGS_MAX_CONCURRENT_STREAMS`, and the length of a setting (RFC 9113 6.5.1).
+const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
+const SETTING: usize = 6;
+
+/// The way in which a worker takes calls. Each CONNECT reports it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Support {
+    pub(crate) protocol: WorkerProtocol,
+    /// Its limit of concurrent HTTP/2 streams, if it has one.
+    pub(crate) streams_max: Option<u32>,
+}
+
+impl Support {
+    pub(super) const HTTP1: Self = Self {
+        protocol: WorkerProtocol::Http1,
+        streams_max: None,
+    };
+}
+
+/// Detects which of the worker's addresses responds, and its protocol. That is `None` after a timeout, because the worker may
+/// be busy.
 ///
 /// # Errors
 ///
-/// If the connection ends without a response.
-pub(crate) async fn detect(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
-) -> io::Result<Option<WorkerProtocol>> {
-    let Ok(is_http2) = timeout(WITHIN, answers_preface(stream)).await else {
-        return Ok(None);
+/// If no connection is established `within` that time, or the port has no server.
+pub(super) async fn detect(
+    target: &Target,
+    within: Duration,
+) -> io::Result<(Target, Option<Support>)> {
+    let dial = |protocol| target.dial(within, protocol);
+    let connection = match dial(WorkerProtocol::Http2).await {
+        Ok(connection) => connection,
+        Err(error) if !target.has_tls() => return Err(error),
+        // A TLS server may reject a protocol that it doesn't support, or it may have just begun to listen.
+        Err(_) => {
+            let http1 = dial(WorkerProtocol::Http1).await?;
+            match dial(WorkerProtocol::Http2).await {
+                Ok(connection) => connection,
+                Err(_) => return Ok((target.pinned(&http1), Some(Support::HTTP1))),
+            }
+        }
     };
-    Ok(Some(if is_http2? {
-        WorkerProtocol::Http2
-    } else {
-        WorkerProtocol::Http1
-    }))
+    let pinned = target.pinned(&connection);
+    let mut is_listening = true;
+    let second = async {
+        let dialed = pinned.dial(within, WorkerProtocol::Http2).await;
+        is_listening = dialed.is_ok();
+        dialed
+    };
+    let request = |stream| async { timeout(WITHIN, send_preface(stream)).await? };
+    let support = match forwarder::send(connection, second, request).await {
+        Ok(support) => Some(support),
+        Err(error) if !is_listening || forwarder::has_no_server(&error) => return Err(error),
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => None,
+        // Some HTTP/1.1 servers close without a response.
+        Err(_) => Some(Support::HTTP1),
+    };
+    Ok((pinned, support))
 }
 
-async fn answers_preface(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<bool> {
-    let asks = [&PREFACE[..], EMPTY_SETTINGS].concat();
-    stream.write_all(&asks).await?;
+async fn send_preface(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<Support> {
+    let request = [&PREFACE[..], EMPTY_SETTINGS].concat();
+    stream.write_all(&request).await?;
     stream.flush().await?;
     let mut head = [0; HEAD];
     stream.read_exact(&mut head).await?;
     // Checks the frame type and the stream id, where an HTTP/1.1 status line has text.
-    Ok(head[3] == SETTINGS && head[5..] == [0; 4])
+    if head[3] != SETTINGS || head[5..] != [0; 4] {
+        return Ok(Support::HTTP1);
+    }
+    let mut settings = vec![0; u16::from_be_bytes([head[1], head[2]]).into()];
+    stream.read_exact(&mut settings).await?;
+    let mut settings = settings.as_chunks::<SETTING>().0.iter();
+    let limit = settings.rfind(|setting| setting.starts_with(&MAX_CONCURRENT_STREAMS));
+    Ok(Support {
+        protocol: WorkerProtocol::Http2,
+        streams_max: limit.map(|[_, _, value @ ..]| u32::from_be_bytes(*value)),
+    })
 }
 
 #[cfg(test)]
@@ -55,16 +108,18 @@ mod tests {
 
     #[tokio::test]
     async fn k_hlt_1_settings_response_to_the_preface_means_http2() {
-        for (answer, protocol) in [
+        let http2 = |streams_max| Support {
+            protocol: WorkerProtocol::Http2,
+            streams_max,
+        };
+        for (answer, support) in [
+            (&b"\0\0\0\x04\0\0\0\0\0"[..], Some(http2(None))),
             (
-                &b"\0\0\0\x04\0\0\0\0\0\0\0\0\x04\x01\0\0\0\0"[..],
-                Some(WorkerProtocol::Http2),
+                b"\0\0\x0c\x04\0\0\0\0\0\0\x04\0\0\0\x03\0\x03\0\0\0\x64",
+                Some(http2(Some(100))),
             ),
-            (
-                &b"HTTP/1.1 400 Bad Request\r\n\r\n"[..],
-                Some(WorkerProtocol::Http1),
-            ),
-            (&b""[..], None),
+            (b"HTTP/1.1 400 Bad Request\r\n\r\n", Some(Support::HTTP1)),
+            (b"", None),
         ] {
             let listener = socket::listen("test", "127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
@@ -76,10 +131,10 @@ mod tests {
             };
             let asks = async {
                 let stream = socket::dial(&address, WITHIN).await.unwrap();
-                detect(stream).await
+                send_preface(stream).await
             };
             let (found, ()) = tokio::join!(asks, answers);
-            assert_eq!(found.ok(), protocol.map(Some));
+            assert_eq!(found.ok(), support);
         }
     }
 }

@@ -29,7 +29,7 @@ pub(super) async fn keep(
     let join = |address| links.paths.join((address, secret.issuer.node), &handle);
     let (mut address, mut round_trip, mut member) = match first {
         FirstLink::Confirmed(first) => {
-            let NodeLink { link, address } = *first;
+            let NodeLink { link, address, .. } = *first;
             let round_trip = link.round_trip();
             driver.attach(link);
             (address.clone(), round_trip, Some(join(address)))
@@ -49,30 +49,31 @@ pub(super) async fn keep(
     let mut resumed = None;
     loop {
         let event = tokio::select! {
-                    biased;
-                    event = driver.event() => event,
-                    Some(dialed) = OptionFuture::from(redial.as_mut()) => {
-                        redial = None;
-                        match dialed {
-                            Ok(Some((NodeLink { link, address: new }, is_detour))) => {
-                                address = new;
-        resumed = Some(is_detour);
-        member = None;
-                                stall.resumes += 1;
-                                driver.resume_on(link);
-                            }
-                            Ok(None) => {}
-                            Err(error) => driver.fail(&error),
-                        }
-                        continue;
+            biased;
+            event = driver.event() => event,
+            Some(dialed) = OptionFuture::from(redial.as_mut()) => {
+                redial = None;
+                match dialed {
+                    Ok(Some((NodeLink { link, address: new, .. }, is_detour))) => {
+                        address = new;
+                        resumed = Some(is_detour);
+                        member = None;
+                        stall.resumes += 1;
+                        driver.resume_on(link);
                     }
-                };
+                    Ok(None) => {}
+                    Err(error) => driver.fail(&error),
+                }
+                continue;
+            }
+        };
         round_trip = handle.round_trip().unwrap_or(round_trip);
         let reason = match event {
             Event::Closed(link) => {
                 let link = link.map(|link| NodeLink {
                     link: *link,
                     address,
+                    support: order.support,
                 });
                 return link.into_iter().for_each(|link| links.release(link));
             }

@@ -13,6 +13,7 @@ use super::routes::Route;
 use crate::timeouts;
 use crate::transport::ConnectOptions;
 use crate::worker::identity::{DialCheck, Observation, Platform, Verdict, processes};
+use crate::worker::protocol::Support;
 use crate::worker::reuse_port;
 use crate::worker::target::{self, Connection};
 use bytes::BytesMut;
@@ -64,6 +65,8 @@ pub(crate) struct TunnelRequest {
     pub(crate) urls: Vec<String>,
     /// The worker's protocol.
     pub(crate) protocol: WorkerProtocol,
+    /// The detection that this is from.
+    pub(crate) support: Support,
     /// The tunnel is for gRPC calls.
     pub(crate) is_grpc: bool,
     /// The slot of the session; `None` if there is no session.
@@ -83,6 +86,7 @@ impl TunnelRequest {
         let has_session =
             !open.probe && !open.idle_link && open.credits == 0 && open.lease.is_none();
         let secret = Ticket::parse(&open.resume);
+        let support = *incarnation.worker.support.borrow();
         Self {
             id,
             worker: incarnation.id,
@@ -90,8 +94,9 @@ impl TunnelRequest {
             urls: open.urls.clone(),
             protocol: match incarnation.settings.grpc_worker {
                 Some(_) => WorkerProtocol::Http1AndGrpc,
-                None => incarnation.worker.protocol,
+                None => support.protocol,
             },
+            support,
             is_grpc: open.grpc,
             slot: has_session.then_some(open.slot),
             is_link: open.idle_link || secret.is_some(),
@@ -99,6 +104,11 @@ impl TunnelRequest {
             pipelined: open.pipelined.map(|open| open.number),
             secret,
         }
+    }
+
+    /// Whether the node sends HTTP/2 on the tunnel; `None` if it may do either, as for an upgrade.
+    fn is_http2(&self) -> Option<bool> {
+        (self.is_grpc || self.protocol != WorkerProtocol::Http2).then_some(self.is_grpc)
     }
 
     pub(crate) fn session(&self) -> Option<RequestId> {
@@ -133,6 +143,7 @@ pub(crate) struct NodeConnection {
     round_trip: RoundTrip,
     /// The sidecar's instance, with which a link begins.
     instance: u64,
+    support: Support,
 }
 
 impl NodeConnection {
@@ -142,6 +153,7 @@ impl NodeConnection {
         NodeLink {
             link,
             address: self.address.into(),
+            support: self.support,
         }
     }
 }
@@ -187,7 +199,7 @@ impl<'a> Dialed<'a> {
         let (stream, driver) = link::tunnel(link::Side::Sidecar);
         let handle = driver.handle().clone();
         let keeper = keeper::keep(incarnation, order, self.registration, driver, self.link).boxed();
-        let splice = splice::splice(incarnation, stream, self.worker, order.id, attempt).boxed();
+        let splice = splice::splice(incarnation, stream, self.worker, order, attempt).boxed();
         let cancelled = OnWake::new(cut.cancelled());
         let copy = async move {
             tokio::select! {
@@ -245,6 +257,9 @@ pub(crate) async fn dial_worker(
 ) -> Result<Connection, String> {
     if incarnation.lock().ended {
         return Err("the worker is dead".to_owned());
+    }
+    if order.is_grpc && order.protocol == WorkerProtocol::Http1 {
+        incarnation.worker.doubt();
     }
     incarnation.model_reads.finished().await;
     let session = order.session();
@@ -354,7 +369,7 @@ async fn dial_any(
     let worker = &incarnation.worker;
     let protocol = match incarnation.settings.grpc_worker {
         Some(_) => WorkerProtocol::Http1,
-        None => worker.protocol,
+        None => worker.protocol(),
     };
     let dial = reuse_port::dial(
         &worker.target,
@@ -560,10 +575,12 @@ async fn exchange(
         .server_key
         .as_ref()
         .map_or(String::new(), |key| format!("X-Server-Key: {key}\r\n"));
+    let streams = order.support.streams_max;
+    let streams = streams.map_or(String::new(), |max| format!("X-Worker-Streams: {max}\r\n"));
     let link = if order.is_link { "X-Link: 1\r\n" } else { "" };
     let head = format!(
         "CONNECT /v1/proxy HTTP/1.1\r\nHost: {authority}\r\nAuthorization: Bearer {}\r\n\
-         X-Request-ID: {}\r\nX-Worker-ID: {}\r\nX-Worker-Protocol: {}\r\n{host}{key}{link}\r\n",
+         X-Request-ID: {}\r\nX-Worker-ID: {}\r\nX-Worker-Protocol: {}\r\n{host}{key}{streams}{link}\r\n",
         order.ticket,
         order.id,
         order.worker,
@@ -602,5 +619,6 @@ async fn exchange(
         address: url.to_owned(),
         round_trip: RoundTrip::of_sample(sent.elapsed()),
         instance: incarnation.instance,
+        support: order.support,
     })
 }

@@ -1,5 +1,6 @@
 //! Copies a tunnel's bytes between the node and the worker without parsing them, and propagates half-closes and resets.
 
+use super::TunnelRequest;
 use crate::incarnation::WorkerIncarnation;
 use crate::tunnel::attempts::Attempt;
 use crate::worker::target::{self, Connection};
@@ -9,12 +10,11 @@ use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_net::link;
 use pontoon_net::socket::ResetLatch;
-use pontoon_proto::id::RequestId;
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
@@ -22,6 +22,9 @@ use tokio_util::io::InspectReader;
 
 /// How long a worker that has stopped reading may take to send the rest of its response.
 const EARLY_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a worker may take to read the rest of its input after the node has closed. It must see that close soon (C-FWD-8).
+const LAST_INPUT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Maximum size of one read, in bytes: 1,600 reads a second at 100 MB/s.
 const READ_MAX: usize = 64 * 1024;
@@ -46,24 +49,31 @@ pub(super) async fn splice(
     incarnation: &WorkerIncarnation,
     mut node: link::Stream,
     worker: Connection,
-    id: RequestId,
+    order: &TunnelRequest,
     attempt: Option<&Attempt>,
 ) {
+    let id = order.id;
     let counters = &incarnation.counters;
     counters.tunnels_opened.add();
     let _open = counters.tunnels_open.enter();
     let started = clock::now();
 
-    let silence = &incarnation.worker.silence;
+    let detected = &incarnation.worker;
+    let silence = &detected.silence;
     let last_input = Mutex::new(None);
+    let mut is_http2 = order.is_http2();
     let mut worker = InspectReader::new(worker, |data: &[u8]| {
         counters.last_received.note();
+        if let Some(is_http2) = is_http2.take_if(|_| !data.is_empty()) {
+            detected.check_first_bytes(data, is_http2);
+        }
         if silence.is_watching() && !data.is_empty() {
             silence.on_output(data, *last_input.lock(), clock::now());
         }
     });
     let sent = AtomicU64::new(0);
     let received = AtomicU64::new(0);
+    let has_node_finished = AtomicBool::new(false);
     let reset = ResetLatch::default();
     let spliced = {
         let (from_node, mut to_node) = tokio::io::split(&mut node);
@@ -75,10 +85,21 @@ pub(super) async fn splice(
         });
         let upward = async {
             copy(from_node, &mut to_worker, &sent, attempt).await?;
+            has_node_finished.store(true, Ordering::Relaxed);
             to_worker.shutdown().await.map_err(Broken::Writing)
         };
         let downward = async {
-            copy(from_worker, &mut to_node, &received, None).await?;
+            let connection = detected.connections.token();
+            let copied = copy(from_worker, &mut to_node, &received, None).await;
+            drop(connection);
+            // A forwarder that has lost its server closes a new connection first, and without a byte.
+            if received.load(Ordering::Relaxed) == 0
+                && !has_node_finished.load(Ordering::Relaxed)
+                && !matches!(copied, Err(Broken::Writing(_)))
+            {
+                detected.doubt();
+            }
+            copied?;
             reset.check_eof().map_err(Broken::Reading)?;
             to_node.shutdown().await.map_err(Broken::Writing)
         };
@@ -89,6 +110,11 @@ pub(super) async fn splice(
                 done = &mut downward => match done {
                     Ok(()) if upward.is_terminated() => break Ok(()),
                     Ok(()) => {}
+                    // The node has closed, and its last bytes may be unread.
+                    Err(broken @ Broken::Writing(_)) if !upward.is_terminated() => {
+                        let _or_late = clock::within(LAST_INPUT_TIMEOUT, &mut upward).await;
+                        break Err(broken);
+                    }
                     Err(broken) => break Err(broken),
                 },
                 done = &mut upward => match done {

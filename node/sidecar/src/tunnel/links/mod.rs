@@ -5,6 +5,7 @@
 mod paths;
 
 use super::pipelined::PipelinedOpens;
+use crate::worker::protocol::Support;
 use parking_lot::Mutex;
 use paths::Paths;
 use pontoon_net::link::{Handle, Link};
@@ -23,6 +24,8 @@ const REDIALS_MAX: usize = 1024;
 pub(crate) struct NodeLink {
     pub(crate) link: Link,
     pub(crate) address: Arc<str>,
+    /// The properties of the worker that the node has for this link.
+    pub(crate) support: Support,
 }
 
 /// The links of one worker.
