@@ -79,6 +79,9 @@ pub struct Models {
     /// The entries of `data`, each a JSON object with an `id`: at most 1,000, and 256 KiB together.
     #[prost(string, repeated, tag = "1")]
     pub entries: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The list shows a server that takes one call at a time, so the worker has one slot from now on.
+    #[prost(bool, tag = "2")]
+    pub one_slot: bool,
 }
 /// Introduces a sidecar and its worker to a node.
 #[derive(Clone, PartialEq, ::prost::Message)]

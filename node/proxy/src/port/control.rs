@@ -521,6 +521,11 @@ impl<'a> Control<'a> {
                 self.verify(holding.held);
             }
             Message::Models(models) => {
+                if models.one_slot {
+                    self.hello.slots_max = 1;
+                    self.sync_slots();
+                    self.publish();
+                }
                 self.models.report(models.entries);
                 self.sync_models();
             }

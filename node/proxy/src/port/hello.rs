@@ -45,7 +45,7 @@ pub(super) struct AcceptedHello {
     /// The smaller of the version's slots and `slots_max`.
     pub(super) slots: u32,
     /// The sidecar's own limit.
-    slots_max: u32,
+    pub(super) slots_max: u32,
     pub(super) spare_after_ms: Option<u64>,
     pub(super) idle_links: Minimum,
     pub(super) grant: Grant,

@@ -26,6 +26,8 @@ pub(crate) struct WorkerStatus {
     pub(crate) lost: Vec<(RequestId, u64)>,
     /// The entries of its last `GET /v1/models`.
     pub(crate) models: Option<std::sync::Arc<[String]>>,
+    /// Those show a server that takes one call at a time, and there is no `--slots`.
+    pub(crate) has_one_slot: bool,
 }
 
 impl WorkerStatus {

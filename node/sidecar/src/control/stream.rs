@@ -185,6 +185,7 @@ async fn attach<'a>(
         round_trip: Duration::ZERO,
     };
     let succession = incarnation.lock().succession;
+    let has_one_slot = incarnation.status.borrow().has_one_slot;
     let fence = incarnation.lock().slots.highest_fence();
     let connected = clock::now();
     let hello = Hello {
@@ -194,7 +195,7 @@ async fn attach<'a>(
             .map(|version| version.to_bytes().to_vec())
             .unwrap_or_default()
             .into(),
-        slots: settings.slots,
+        slots: if has_one_slot { 1 } else { settings.slots },
         spare_after_ms: settings.spare_after.map(|after| after.as_millis() as u64),
         region: settings.region.clone(),
         held: incarnation.held(),
@@ -415,6 +416,7 @@ impl<K: StreamEvents> Stream<'_, K> {
             .filter(|_| now.models != self.reported.models)
             && self.send(Message::Models(Models {
                 entries: entries.to_vec(),
+                one_slot: now.has_one_slot,
             }))
         {
             self.reported.models.clone_from(&now.models);

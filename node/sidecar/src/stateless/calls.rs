@@ -260,6 +260,8 @@ impl Caller {
         } = dial::dial_node(&self.incarnation, &order)
             .await
             .map_err(io::Error::other)?;
+        // The worker's first list of models may lower its slots.
+        self.incarnation.model_reads.finished().await;
         let mut status = self.incarnation.status.subscribe();
         let open = status.borrow_and_update().takes_work();
         let filled = self.update(|state| {

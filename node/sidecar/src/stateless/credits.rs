@@ -18,6 +18,8 @@ const BURST: u32 = 8;
 #[derive(Debug, Default)]
 pub(crate) struct Credits {
     slots: u32,
+    /// The worker has one slot, whatever the nodes report.
+    has_one_slot: bool,
     /// No credits are granted, and all are recalled.
     closed: bool,
     nodes: BTreeMap<u64, Node>,
@@ -55,7 +57,7 @@ impl Node {
 impl Credits {
     /// A node has a credit stream from now on. `slots` are the worker's.
     pub(crate) fn join(&mut self, node: u64, slots: u32) {
-        self.slots = slots;
+        self.set_slots(slots);
         self.nodes.entry(node).or_default().is_closed = false;
     }
 
@@ -96,10 +98,20 @@ impl Credits {
         self.closed = !open;
     }
 
+    /// Permits one call at a time from now on, also before the nodes know that.
+    pub(crate) fn limit_to_one(&mut self) {
+        self.has_one_slot = true;
+        self.set_slots(self.slots);
+    }
+
+    fn set_slots(&mut self, slots: u32) {
+        self.slots = if self.has_one_slot { 1 } else { slots };
+    }
+
     /// Applies a node's report. `now` is the time since any fixed moment.
     pub(crate) fn apply_demand(&mut self, node: u64, demand: &Demand, now: Duration) {
         if demand.slots > 0 {
-            self.slots = demand.slots;
+            self.set_slots(demand.slots);
         }
         if let Some(node) = self.nodes.get_mut(&node) {
             self.model = demand.model.or(self.model);

@@ -4,6 +4,7 @@
 
 use super::model_reads::TUNNEL_DELAY_MAX;
 use super::{host, http};
+use crate::control::status::WorkerStatus;
 use crate::incarnation::WorkerIncarnation;
 use ::http::StatusCode;
 use pontoon_net::{clock, known_servers, tasks};
@@ -73,10 +74,12 @@ async fn poll(incarnation: &WorkerIncarnation, mut read: Option<OwnedRwLockWrite
             let mut fetched = pin!(fetch(incarnation));
             // A slow list must not delay every tunnel.
             let early = clock::within(TUNNEL_DELAY_MAX, &mut fetched).await;
-            drop(read.take());
             match early {
                 Some(fetched) => fetched,
-                None => fetched.await,
+                None => {
+                    read = None;
+                    fetched.await
+                }
             }
         };
         match fetched {
@@ -85,6 +88,9 @@ async fn poll(incarnation: &WorkerIncarnation, mut read: Option<OwnedRwLockWrite
                 interrupts = texts
                     .iter()
                     .any(|text| known_servers::list_interrupts(text));
+                if interrupts {
+                    limit_to_one_slot(incarnation);
+                }
                 let entries = comparable(entries);
                 if last.as_ref() != Some(&entries) {
                     tracing::info!(count = texts.len(), "the worker has listed its models");
@@ -106,6 +112,7 @@ async fn poll(incarnation: &WorkerIncarnation, mut read: Option<OwnedRwLockWrite
             }
             Err(_) => {}
         }
+        drop(read.take());
         sleep(pause).await;
         pause = PAUSE.min(pause * 2);
         if interrupts {
@@ -113,6 +120,17 @@ async fn poll(incarnation: &WorkerIncarnation, mut read: Option<OwnedRwLockWrite
             idle(incarnation).await;
             read = incarnation.model_reads.begin();
         }
+    }
+}
+
+/// A server whose streams end for a request for its list ends them for another call too (K-OWN-2).
+fn limit_to_one_slot(incarnation: &WorkerIncarnation) {
+    let limit = |status: &mut WorkerStatus| !std::mem::replace(&mut status.has_one_slot, true);
+    if incarnation.settings.slots == 0 && incarnation.status.send_if_modified(limit) {
+        incarnation.callers.lock().credits.limit_to_one();
+        tracing::info!(
+            "offering one slot, because llama-cpp-python ends a stream when another call arrives; --slots overrides that"
+        );
     }
 }
 
