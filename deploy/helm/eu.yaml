@@ -72,9 +72,6 @@ data:
     admin = "eu-0.eu.default.svc.cluster.local:10080"
     ops = "eu-0.eu.default.svc.cluster.local:10083"
     
-    [clients]
-    link_port = 443
-    
     [limits]
     drain_notice_ms = 10000
     drain_deadline_ms = 300000
@@ -114,9 +111,6 @@ data:
     peer = "eu-1.eu.default.svc.cluster.local:10085"
     admin = "eu-1.eu.default.svc.cluster.local:10080"
     ops = "eu-1.eu.default.svc.cluster.local:10083"
-    
-    [clients]
-    link_port = 443
     
     [limits]
     drain_notice_ms = 10000
@@ -158,9 +152,6 @@ data:
     admin = "eu-2.eu.default.svc.cluster.local:10080"
     ops = "eu-2.eu.default.svc.cluster.local:10083"
     
-    [clients]
-    link_port = 443
-    
     [limits]
     drain_notice_ms = 10000
     drain_deadline_ms = 300000
@@ -200,9 +191,6 @@ data:
     peer = "eu-3.eu.default.svc.cluster.local:10085"
     admin = "eu-3.eu.default.svc.cluster.local:10080"
     ops = "eu-3.eu.default.svc.cluster.local:10083"
-    
-    [clients]
-    link_port = 443
     
     [limits]
     drain_notice_ms = 10000
@@ -418,7 +406,7 @@ spec:
   template:
     metadata:
       annotations:
-        pontoon/config: 8193d2facf31d5c5df752ab79a19c87f8b4353334ec0a249e31c536c330a8ba9
+        pontoon/config: 129e48e74d4eab775d39886c24538a3076f09ad6445cd5304df832806089ad0b
       labels:
         app.kubernetes.io/instance: eu
         app.kubernetes.io/name: pontoon

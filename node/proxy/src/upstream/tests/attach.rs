@@ -137,7 +137,7 @@ async fn k_att_10_old_sidecar_is_rejected_with_both_versions_and_its_host_is_rem
         panic!("the sidecar was accepted");
     };
     assert_eq!(rejection.reason(), Reason::Malformed);
-    for part in ["0.5.0", "0.6.0", env!("CARGO_PKG_VERSION"), "upgrade"] {
+    for part in ["0.5.0", "0.6.0", env!("CARGO_PKG_VERSION"), "install"] {
         assert!(rejection.text.contains(part), "{}", rejection.text);
     }
     assert!(group.directory().worker(worker).is_none());
