@@ -11,9 +11,9 @@ mod handle;
 mod late_end;
 mod liveness;
 mod metered;
-
 mod state;
 mod transport;
+mod waits;
 
 pub(crate) use credit::Credit;
 pub(crate) use destination::{Destination, Target, WorkerRef};

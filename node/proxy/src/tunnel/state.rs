@@ -1,11 +1,11 @@
 //! The state of one tunnel, shared by its task, its calls and the pool. Holding it does not keep the tunnel open.
 
 use super::close::{CloseReason, Closing};
-use super::credit::Waits;
 use super::destination::{Destination, Target};
 use super::metered::Meter;
 use super::transport::Overrides;
 use super::transport::Transport;
+use super::waits::Waits;
 use crate::health::HealthCell;
 use crate::io::streams::Streams;
 use crate::relay::DeliveryState;

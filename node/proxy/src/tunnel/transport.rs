@@ -26,7 +26,7 @@ pub(crate) struct Overrides {
     pub(crate) host: Option<Authority>,
     /// Has the server's own key (C-FWD-14). It is marked as sensitive, so `Debug` hides it.
     pub(crate) authorization: Option<HeaderValue>,
-    /// The worker's limit of concurrent HTTP/2 streams, which applies before its SETTINGS arrive (K-CON-11).
+    /// The worker's limit of concurrent HTTP/2 streams, which applies before its SETTINGS arrive (K-CON-14).
     pub(crate) streams_max: Option<NonZeroU32>,
 }
 

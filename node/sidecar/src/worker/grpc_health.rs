@@ -1,6 +1,6 @@
 //! Calls gRPC's health service.
 
-use super::health::CheckResult;
+use super::check_result::CheckResult;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use h2::client::SendRequest;
 

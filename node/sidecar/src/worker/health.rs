@@ -8,6 +8,7 @@
 //!
 //! Only [`forwarder`] leaves a connection without a request, because that blocks a server that handles one at a time.
 
+use super::check_result::CheckResult;
 use super::detected::Detected;
 use super::http::{self, HEALTH_PATH, HealthPath};
 use super::identity::processes::Owners;
@@ -104,23 +105,6 @@ impl LastReceived {
     fn at(&self) -> Instant {
         self.origin + Duration::from_millis(self.millis.load(Ordering::Relaxed))
     }
-}
-
-/// The result of one check.
-#[derive(Debug)]
-pub(super) enum CheckResult {
-    Serving,
-    NotServing,
-    /// The worker responds, but not as the configured check requires.
-    Wrong(String),
-    /// The connection was refused.
-    Refused,
-    /// A forwarder has accepted it, and has no server.
-    NoServer,
-    /// The worker is unreachable.
-    Failed(String),
-    /// The worker accepts connections, but doesn't respond.
-    Busy(String),
 }
 
 /// The worker's state after a check.

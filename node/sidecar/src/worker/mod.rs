@@ -8,6 +8,7 @@
 
 mod backlog;
 pub(crate) mod canary;
+mod check_result;
 pub(crate) mod child;
 pub(crate) mod detected;
 pub(crate) mod drain_hook;

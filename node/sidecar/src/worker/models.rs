@@ -123,7 +123,7 @@ async fn poll(incarnation: &WorkerIncarnation, mut read: Option<OwnedRwLockWrite
     }
 }
 
-/// A server whose streams end for a request for its list ends them for another call too (K-OWN-2).
+/// A server whose streams end for a request for its list ends them for another call too (K-SLOT-1c).
 fn limit_to_one_slot(incarnation: &WorkerIncarnation) {
     let limit = |status: &mut WorkerStatus| !std::mem::replace(&mut status.has_one_slot, true);
     if incarnation.settings.slots == 0 && incarnation.status.send_if_modified(limit) {
