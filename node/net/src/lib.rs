@@ -14,7 +14,8 @@
 //! * The machine: [`platform`] has what is specific to an operating system, [`ports`] finds free ports, [`fingerprint`] detects
 //!   changed files, and [`text`] reads text files.
 //!
-//! [`known_servers`] lists the workers that our own requests can harm. [`on_wake`] makes the rare branches of a hot task cheap.
+//! [`known_servers`] lists the workers that our own requests can harm. [`on_wake`] makes the rare branches of a hot task cheap, and
+//! [`unwritten`] reports when a codec has written a chunk.
 //!
 //! In a simulated [`host`], time, randomness, tasks, TCP sockets and signals are the simulation's.
 

@@ -34,9 +34,12 @@ use pontoon_net::tasks::{self, Kind};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use tokio::sync::oneshot;
+
+/// The most chunks that are forwarded for a client that has left. It keeps a fast response from delaying the cancellation.
+const BUFFERED_CHUNKS_MAX: usize = 4096;
 
 /// Makes hyper abort the connection, because the response can't be completed or the worker has reset it.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -152,7 +155,10 @@ async fn run<J: SessionService>(
                 shutdown = Shutdown::Idle;
                 continue;
             }
-            Decision::Drop(reason) => return Http1End::Aborted(reason),
+            Decision::Drop(reason) => {
+                hand_over_buffered(serving).await;
+                return Http1End::Aborted(reason);
+            }
             Decision::Abort => {
                 if calls > 0 {
                     signals.step(Event::Abort);
@@ -207,6 +213,22 @@ async fn run<J: SessionService>(
                 sweep = clock::now();
             },
         }
+    }
+}
+
+/// Drives the codec for as long as it makes progress without waiting. It hands a call one chunk of its request at a time, so it
+/// may hold further ones when the client's close is detected (C-FWD-8).
+async fn hand_over_buffered(mut serving: impl Future + Unpin) {
+    let was_polled = AtomicBool::new(false);
+    let mut codec = OnWake::new(poll_fn(|task| {
+        was_polled.store(true, Ordering::Relaxed);
+        Pin::new(&mut serving).poll(task).map(drop)
+    }));
+    for _ in 0..BUFFERED_CHUNKS_MAX {
+        if futures::poll!(&mut codec).is_ready() || !was_polled.swap(false, Ordering::Relaxed) {
+            return;
+        }
+        tokio::task::yield_now().await;
     }
 }
 

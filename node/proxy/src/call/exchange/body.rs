@@ -54,6 +54,8 @@ pub(crate) struct Resumed {
     read: Queue,
     /// The number of bytes whose flow-control credit was already released.
     released: usize,
+    /// An empty body differs from none until it has been read (C-FWD-10).
+    is_unread: bool,
     rest: Source,
 }
 
@@ -130,16 +132,17 @@ impl Source {
 
     /// Prepends bytes that were already read from this source, and whose credit was released.
     pub(crate) fn after(self, read: Bytes) -> Self {
-        let released = read.len();
-        self.resumed(read, released)
+        self.resumed(read, false)
     }
 
-    fn resumed(self, first: Bytes, released: usize) -> Self {
+    fn resumed(self, first: Bytes, is_unread: bool) -> Self {
+        let released = if is_unread { 0 } else { first.len() };
         let mut read = Queue::default();
         read.push(first);
         Source::Resumed(Box::new(Resumed {
-            read,
             released,
+            is_unread,
+            read,
             rest: self,
         }))
     }
@@ -153,7 +156,7 @@ impl Source {
                     return 0;
                 };
                 let rest = std::mem::replace(self, Source::Buffered(Bytes::new(), None));
-                *self = rest.resumed(first, 0);
+                *self = rest.resumed(first, true);
                 self.read_ahead(cx)
             }
             Source::Resumed(body) => {
@@ -178,7 +181,7 @@ impl Source {
             Source::Raw(_) | Source::Joined(_) => false,
             Source::Text(text, rest) => rest.is_empty() && text.is_end(),
             Source::Buffered(rest, trailers) => rest.is_empty() && trailers.is_none(),
-            Source::Resumed(body) => body.read.is_empty() && body.rest.is_end(),
+            Source::Resumed(body) => !body.is_unread && body.read.is_empty() && body.rest.is_end(),
         }
     }
 
@@ -213,8 +216,13 @@ impl Source {
                     })
                 })
             }
-            Source::Resumed(body) if body.read.is_empty() => body.rest.poll_data(cx),
-            Source::Resumed(body) => Poll::Ready(Some(Ok(body.read.pop(SLICE)))),
+            Source::Resumed(body) => {
+                body.is_unread = false;
+                if body.read.is_empty() {
+                    return body.rest.poll_data(cx);
+                }
+                Poll::Ready(Some(Ok(body.read.pop(SLICE))))
+            }
             Source::H1(message) => loop {
                 let Some(frame) = ready!(Pin::new(&mut message.body).poll_frame(cx)) else {
                     return Poll::Ready(None);

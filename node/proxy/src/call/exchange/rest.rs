@@ -1,5 +1,5 @@
 //! Ends an exchange of which one side has failed or left. As over a direct connection, the other side first receives the bytes
-//! that have arrived, and then the failure (C-FWD-8, C-FWD-8b).
+//! that have arrived, and then the failure (C-FWD-8 to C-FWD-8c).
 
 use super::body::Source;
 use super::flow::Flow;
