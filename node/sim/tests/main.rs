@@ -10,4 +10,5 @@ mod lost_responses;
 mod regressions;
 mod replay;
 mod slow_disk;
+mod twin;
 mod workers;

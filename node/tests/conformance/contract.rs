@@ -53,6 +53,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
         "C-FWD-15",
         "needs a worker that closes its connection: stops.rs",
     ),
+    ("C-FWD-16", "needs a direct connection too: twin"),
     ("C-ABS-4", "needs pontoon connect: failures/connect.rs"),
     ("C-LOC-1", "needs pontoon connect: connect.rs"),
     ("C-LOC-2", "needs nodes that die: failures/connect.rs"),

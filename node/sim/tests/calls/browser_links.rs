@@ -1,7 +1,9 @@
 //! Tests of browser links (`pontoon link`): URLs with a token that the node exchanges for a cookie (C-LNK).
 
-use crate::calls::support::{App, Fixture, ONE_NODE, Reply, text};
+use crate::calls::support::{App, Fixture, NO_SESSION, ONE_NODE, Reply, text};
+use futures::future::join_all;
 use pontoon_sim::{Cluster, Function, Sim, run, secs};
+use std::collections::BTreeSet;
 
 const NAVIGATION: [(&str, &str); 3] = [
     ("sec-fetch-site", "cross-site"),
@@ -251,4 +253,58 @@ fn c_tok_3_link_does_not_open_a_function_that_was_deleted_and_created_again() {
         assert_page(&open(&old).await);
         assert_eq!(open(&new).await.status, 303);
     });
+}
+
+/// Proves C-RID-6b.
+#[test]
+fn c_rid_6_requests_of_a_signed_in_page_share_one_successor_of_their_ended_session() {
+    for members in [&ONE_NODE[..], &Cluster::THREE_REGIONS] {
+        run(async |sim| {
+            let cluster = Cluster::new(&sim, members);
+            cluster.set("clients.function_domain", "fn.test");
+            let fixture = Fixture::start_configured(cluster).await;
+            let function = fixture.create("notebook", &["--slots", "3"]).await;
+            for (number, (_, region)) in members.iter().cycle().take(3).enumerate() {
+                App::attach_in(&fixture, &function, &format!("app-{number}"), region).await;
+            }
+            let origin = origin(&function);
+            let token = link(&fixture, &function, &["--subject", "ada"]).await;
+            let get = async |session: &str, more: &[(&str, &str)]| {
+                let cookie = format!("__Host-pontoon-token={token}; nvcf-request-id={session}");
+                let headers = [&[("cookie", &*cookie), SAME_ORIGIN], more].concat();
+                fixture.get(0, &origin, &headers).await
+            };
+            let browsers = [get("", &[]).await.id(), get("", &[]).await.id()];
+            let mut successors = BTreeSet::new();
+            for ended in &browsers {
+                fixture.end_session(ended).await;
+                let mut replies = join_all((0..6).map(|_| get(ended, &[]))).await;
+                replies.push(get(ended, &NAVIGATION).await);
+                for reply in replies {
+                    assert_eq!(reply.status, 200, "{reply:?}");
+                    let cookie = reply.header("set-cookie").expect("the new cookie");
+                    assert!(cookie.contains(&reply.id()), "{cookie}");
+                    successors.insert(reply.id());
+                }
+            }
+            assert_eq!(successors.len(), 2);
+
+            let ended = &*browsers[0];
+            get(ended, &[("nvcf-reqid", ended)])
+                .await
+                .assert_error(404, NO_SESSION);
+            let cookie = format!("nvcf-request-id={ended}");
+            let with_key = function.headers(&[("cookie", &cookie)]);
+            fixture
+                .get(0, &origin, &with_key)
+                .await
+                .assert_error(404, NO_SESSION);
+            let cookie = format!("__Host-pontoon-token={token}; {cookie}");
+            let absorbed = [("cookie", &*cookie), SAME_ORIGIN, ("x-nvcf-absorb", "true")];
+            let http = fixture.http(0).await;
+            http.post(&origin, &absorbed, "")
+                .await
+                .assert_error(404, NO_SESSION);
+        });
+    }
 }

@@ -6,7 +6,7 @@ use http::{Method, Request, Response};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
-use pontoon_sim::{Function, Sidecar, Worker, run, secs};
+use pontoon_sim::{Function, Sidecar, Worker, millis, run, secs};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +26,10 @@ struct Server {
 
 impl Server {
     async fn attach(&self, fixture: &Fixture, function: &Function) -> Sidecar {
+        self.attach_with(fixture, function, &[]).await
+    }
+
+    async fn attach_with(&self, fixture: &Fixture, function: &Function, flags: &[&str]) -> Sidecar {
         let worker = Worker::new(&fixture.sim, "gpu", "eu");
         let server = self.clone();
         let address = Worker::ADDRESS.parse().expect("an address");
@@ -33,7 +37,7 @@ impl Server {
             let server = server.clone();
             async move { Ok(server.respond(request).await) }
         });
-        let sidecar = Sidecar::start_without_on_end(&fixture.cluster, function, &worker, &[]);
+        let sidecar = Sidecar::start_without_on_end(&fixture.cluster, function, &worker, flags);
         sidecar.attached(1).await;
         sidecar
     }
@@ -107,6 +111,43 @@ fn k_own_1_list_that_interrupts_streams_is_read_only_on_request_and_between_call
         assert_eq!(server.take_count("/v1/models"), 1);
         assert_eq!(chat("second", &[]).await, 200);
     });
+}
+
+/// Proves K-SLOT-1c.
+#[test]
+fn k_slot_1_server_that_ends_a_stream_for_another_call_has_one_slot_unless_its_sidecar_says_otherwise()
+ {
+    for (flags, slots) in [(&[][..], 1), (&["--slots", "2"], 2)] {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &ONE_NODE).await;
+            let policy = [&AUTO[..], &["--slots", "8", "--queue", "5m"]].concat();
+            let llm = fixture.create("llm", &policy).await;
+            let server = Server::default();
+            let entry = json!({"id": "small", "owned_by": "me", "permissions": []});
+            server.set("/v1/models", millis(300), json!({"data": [entry]}));
+            let chat = async || {
+                let body = json!({"model": "small"}).to_string();
+                let http = fixture.http(0).await;
+                http.post(CHAT, &llm.headers(&[HOLD]), body).await.status
+            };
+            // The calls wait already when the worker attaches.
+            let attach = async {
+                sim.advance(secs(1)).await;
+                let sidecar = server.attach_with(&fixture, &llm, flags).await;
+                sim.advance(secs(10)).await;
+                assert_eq!(server.take_count(CHAT), slots);
+                assert_eq!(sidecar.listed().await.expect("a row")["slots"], slots);
+                assert_eq!(
+                    sidecar.process.log().contains("offering one slot"),
+                    slots == 1
+                );
+            };
+            assert_eq!(
+                tokio::join!(chat(), chat(), chat(), attach),
+                (200, 200, 200, ())
+            );
+        });
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use crate::workers::fixture::{Fixture, ONE_NODE, worker_ports};
 use crate::workers::http_proxy::{self, Behavior};
+use crate::workers::server::{RequestHeaders, listen, respond};
 use pontoon_sim::{Function, Sidecar, Worker, run};
 use serde_json::json;
 
@@ -38,6 +39,26 @@ fn k_ops_2_check_passes_without_attaching() {
         }
         assert_eq!(fixture.cluster.admin(&["worker", "list"]).await, json!([]));
         assert!(!sim.log().contains("a sidecar has attached"));
+    });
+}
+
+#[test]
+fn k_mod_2_check_finds_a_server_that_accepts_any_host_only_on_its_health_path() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let function = fixture.function(&[]).await;
+        let worker = Worker::new(&sim, "worker", "eu");
+        listen(&worker, Worker::ADDRESS, async |mut stream| {
+            let request = RequestHeaders::read(&mut stream).await?;
+            let status = match (request.path(), request.get("host")) {
+                ("/health", _) => 200,
+                (_, Some("localhost")) => 404,
+                _ => 403,
+            };
+            respond(&mut stream, status, "").await
+        });
+        let (code, output) = check(&fixture, &function, &worker, &[]).await;
+        assert!(code == 0 && output.contains("warning host"), "{output}");
     });
 }
 

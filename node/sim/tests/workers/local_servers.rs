@@ -63,7 +63,10 @@ fn k_hlt_2_loading_worker_gets_no_calls_until_its_first_pass() {
             let worker = start(&sim, "worker", "eu");
             worker.set_healthy(false);
             let sidecar = Sidecar::start(&fixture.cluster, &function, &worker, &[]);
-            fixture.await_worker(&sidecar, LOADING, PROMPTLY).await;
+            // A server that closes on HTTP/2's preface is first told from a forwarder (K-HLT-7).
+            fixture
+                .await_worker(&sidecar, LOADING, PROMPTLY + secs(1))
+                .await;
             let waiting = fixture.post(&fixture.nodes[0], &function, SUM, &[]);
             sim.advance(secs(10)).await;
             assert!(worker.received().is_empty());

@@ -18,6 +18,7 @@ mod fixtures;
 mod forward_proxies;
 mod health_checks;
 mod ingress;
+mod last_bytes;
 mod ordinary;
 mod plain;
 mod reattachment;
