@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use pontoon_host::Host;
-use pontoon_sim::{Worker, secs};
+use pontoon_sim::secs;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -419,7 +419,7 @@ impl Draw {
                 talk.sidecar_flags = self.one_of(&[
                     &[][..],
                     &["--health", "tcp"],
-                    &["--grpc-worker", Worker::ADDRESS],
+                    &["--grpc-worker", "127.0.0.2:8001"],
                 ]);
                 group = Group::of(calls, Body::of(1, 640), Body::of(1, 640));
                 group.request.read_after = Cue::Pause(secs(1));

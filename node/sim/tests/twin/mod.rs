@@ -19,7 +19,6 @@ use pontoon_sim::{
     Cluster, Connect, Function, Process, Sidecar, Sim, Worker, millis, secs, simulate,
 };
 use std::net::{Ipv4Addr, SocketAddr};
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -52,15 +51,16 @@ fn c_fwd_16_conversations_through_pontoon_equal_direct_ones() {
 #[test]
 #[ignore = "slow"]
 fn c_fwd_16_more_conversations_through_pontoon_equal_direct_ones() {
-    check_seeds(SHAPES.len() as u64..5 * SHAPES.len() as u64);
+    // The last two detect the planted bugs `connect-resets` and `half-close-discards`.
+    check_seeds((SHAPES.len() as u64..5 * SHAPES.len() as u64).chain([93, 114]));
 }
 
-fn check_seeds(default: Range<u64>) {
-    let seeds = std::env::var(SEEDS_VARIABLE).map_or(default, |range| {
+fn check_seeds(default: impl Iterator<Item = u64>) {
+    let seeds = std::env::var(SEEDS_VARIABLE).map_or(Vec::from_iter(default), |range| {
         let (start, end) = range.split_once("..").expect("a range such as 40..240");
-        start.parse().expect("a number")..end.parse().expect("a number")
+        Vec::from_iter(start.parse().expect("a number")..end.parse().expect("a number"))
     });
-    let failed = Vec::from_iter(seeds.filter(|seed| {
+    let failed = Vec::from_iter(seeds.into_iter().filter(|seed| {
         let talk = draw::conversation(*seed);
         let Some(difference) = simulate(*seed, async |sim| compare(&sim, &talk).await) else {
             return false;
