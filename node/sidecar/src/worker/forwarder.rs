@@ -15,6 +15,9 @@ use tokio_util::io::InspectReader;
 /// How long a connection without a request must stay open. It blocks a server that has one thread.
 pub(super) const SILENCE: Duration = Duration::from_secs(1);
 
+/// The same for a server that has been alive, and may have calls. A forwarder closes within one round trip.
+pub(super) const SHORT_SILENCE: Duration = Duration::from_millis(100);
+
 pub(crate) const NO_SERVER: &str = "the port accepts connections and closes them, as a forwarder such as Docker's does while no \
                                     server listens behind it";
 
@@ -32,11 +35,12 @@ pub(super) fn has_no_server(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|error| error.is::<NoServer>())
 }
 
-/// Sends a request on a new connection. If that closes without a byte, a `second` one stays silent for a while, and then has
+/// Sends a request on a new connection. If that closes without a byte, a `second` one stays silent for `silence`, and then has
 /// the request whose result counts.
 pub(super) async fn send<T, F: Future<Output = io::Result<T>>>(
     first: Connection,
     second: impl Future<Output = io::Result<Connection>>,
+    silence: Duration,
     request: impl Fn(Box<dyn Io>) -> F,
 ) -> io::Result<T> {
     let has_received = Arc::new(AtomicBool::new(false));
@@ -50,10 +54,18 @@ pub(super) async fn send<T, F: Future<Output = io::Result<T>>>(
         }
         result => return result,
     }
-    let mut second = BufReader::new(second.await?);
+    request(stay_silent(second.await?, silence).await?).await
+}
+
+/// Sends nothing for `silence`, and fails if the connection closes meanwhile.
+pub(super) async fn stay_silent(
+    stream: impl Io + 'static,
+    silence: Duration,
+) -> io::Result<Box<dyn Io>> {
+    let mut stream = BufReader::new(stream);
     // An HTTP/2 server sends its settings first.
-    if let Some(Ok([]) | Err(_)) = clock::within(SILENCE, second.fill_buf()).await {
+    if let Some(Ok([]) | Err(_)) = clock::within(silence, stream.fill_buf()).await {
         return Err(io::Error::other(NoServer));
     }
-    request(Box::new(second)).await
+    Ok(Box::new(stream))
 }

@@ -13,7 +13,7 @@ use super::detected::Detected;
 use super::http::{self, HEALTH_PATH, HealthPath};
 use super::identity::processes::Owners;
 use super::identity::{Identity, Observation, Platform, Sockets, Verdict};
-use super::protocol::{self, Support};
+use super::protocol::{self, Detection, Support};
 use super::target::{Connection, Target};
 use super::{forwarder, grpc_health};
 use bytes::Bytes;
@@ -37,8 +37,12 @@ pub(crate) const REFUSES: &str = "the port refuses connections";
 /// Timeout for protocol detection, after which the worker is assumed to use HTTP/1.1.
 const SILENT_MAX: Duration = Duration::from_secs(15);
 
-/// The pause before a detection is repeated again. Its request is an error for an HTTP/1.1 server.
-const DETECTION_PAUSE: Duration = Duration::from_secs(5);
+/// The pause before a detection is repeated again, and the longer one if it has occupied the server.
+const DETECTION_PAUSE: Duration = Duration::from_millis(500);
+const SLOW_DETECTION_PAUSE: Duration = Duration::from_secs(5);
+
+/// How long a port may close all connections before its server counts as gone. One at its limit of connections does that too.
+const NO_SERVER_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum length of a service's name in a gRPC health check, so that its length takes one byte.
 const SERVICE_MAX: usize = 127;
@@ -142,6 +146,8 @@ pub(crate) struct Probe {
     detect_again_at: Instant,
     /// The last check has found no server behind the port.
     has_no_server: bool,
+    /// The start of that state.
+    no_server_since: Option<Instant>,
     /// The start of protocol detection, which times out after `SILENT_MAX`.
     silent_since: Option<Instant>,
     kept: Option<KeptConnection>,
@@ -191,6 +197,7 @@ impl Probe {
             has_detected: false,
             detect_again_at: clock::now(),
             has_no_server: false,
+            no_server_since: None,
             silent_since: None,
             kept: None,
             owners: Owners::default(),
@@ -339,7 +346,9 @@ impl Probe {
     fn without_server(&mut self) -> WorkerState {
         self.has_no_server = true;
         let cause = forwarder::NO_SERVER.to_owned();
-        if self.was_alive && (self.kept.is_some() || !self.found.connections.is_empty()) {
+        let since = *self.no_server_since.get_or_insert_with(clock::now);
+        let is_connected = self.kept.is_some() || !self.found.connections.is_empty();
+        if self.was_alive && (is_connected || !self.broke && since.elapsed() < NO_SERVER_MAX) {
             WorkerState::Unreachable(cause)
         } else {
             WorkerState::Stopped(cause)
@@ -421,6 +430,7 @@ impl Probe {
 
     async fn check_alive(&mut self, sockets: Option<Sockets>, serving: bool) -> WorkerState {
         self.was_alive = true;
+        self.no_server_since = None;
         self.last_received.note();
         let identity = &mut self.found.identity;
         let is_first = *identity == Identity::Port;
@@ -456,21 +466,31 @@ impl Probe {
         if !self.has_detected {
             return self.detect_first().await;
         }
-        let detected = protocol::detect(&found.target, WITHIN).await;
-        self.detect_again_at = clock::now() + DETECTION_PAUSE;
-        match detected {
-            Ok((_, Some(support))) => self.set_support(support),
+        let detected = protocol::detect(&found.target, WITHIN, forwarder::SHORT_SILENCE).await;
+        let was_quick = detected
+            .as_ref()
+            .is_ok_and(|found| found.support.is_some() && !found.was_silent);
+        self.detect_again_at = clock::now()
+            + if was_quick {
+                DETECTION_PAUSE
+            } else {
+                SLOW_DETECTION_PAUSE
+            };
+        match detected.map(|detection| detection.support) {
+            Ok(Some(support)) => self.set_support(support),
             Err(error) if forwarder::has_no_server(&error) => return Err(self.without_server()),
             // The check itself finds out whether the worker is busy or gone.
-            Ok((_, None)) | Err(_) => {}
+            Ok(None) | Err(_) => {}
         }
         Ok(())
     }
 
     async fn detect_first(&mut self) -> Result<(), WorkerState> {
         // The worker may start in a moment, so the next check repeats a detection that has failed.
-        let detected = protocol::detect(&self.target, WITHIN).await;
-        let (target, support) = detected.map_err(|error| match unreachable(&error) {
+        let detected = protocol::detect(&self.target, WITHIN, forwarder::SILENCE).await;
+        let Detection {
+            target, support, ..
+        } = detected.map_err(|error| match unreachable(&error) {
             CheckResult::Failed(cause) => WorkerState::Unsure(cause),
             CheckResult::NoServer => self.without_server(),
             _ => WorkerState::Stopped(REFUSES.to_owned()),
@@ -551,6 +571,9 @@ impl Probe {
             let answer =
                 http::fetch_health(target, WorkerProtocol::Http1, path, read, WITHIN).await;
             let answer = answer.map(|response| response.status());
+            if answer.is_ok() {
+                self.found.is_assumed.store(false, Ordering::Relaxed);
+            }
             silence.on_result(self.was_alive && http::has_timed_out(&answer), clock::now());
             return match answer {
                 Ok(status) if status.is_success() => CheckResult::Serving,

@@ -113,7 +113,7 @@ pub(super) async fn fetch_health(
 ) -> io::Result<Response<Bytes>> {
     let dial = || worker.dial(within, protocol);
     let fetch = |stream| fetch_on(stream, worker, protocol, worker.host(), path, read);
-    forwarder::send(dial().await?, dial(), |stream| {
+    forwarder::send(dial().await?, dial(), forwarder::SILENCE, |stream| {
         in_time(within, fetch(stream))
     })
     .await

@@ -40,8 +40,17 @@ impl Support {
     };
 }
 
-/// Detects which of the worker's addresses responds, and its protocol. That is `None` after a timeout, because the worker may
-/// be busy.
+/// The result of [`detect`].
+pub(super) struct Detection {
+    /// The address that responds.
+    pub(super) target: Target,
+    /// `None` after a timeout, because the worker may be busy.
+    pub(super) support: Option<Support>,
+    /// The detection has needed a silent connection.
+    pub(super) was_silent: bool,
+}
+
+/// Detects which of the worker's addresses responds, and its protocol. `silence` is as in [`forwarder::send`].
 ///
 /// # Errors
 ///
@@ -49,36 +58,57 @@ impl Support {
 pub(super) async fn detect(
     target: &Target,
     within: Duration,
-) -> io::Result<(Target, Option<Support>)> {
+    silence: Duration,
+) -> io::Result<Detection> {
     let dial = |protocol| target.dial(within, protocol);
     let connection = match dial(WorkerProtocol::Http2).await {
         Ok(connection) => connection,
         Err(error) if !target.has_tls() => return Err(error),
         // A TLS server may reject a protocol that it doesn't support, or it may have just begun to listen.
         Err(_) => {
-            let http1 = dial(WorkerProtocol::Http1).await?;
+            let http1 = match dial(WorkerProtocol::Http1).await {
+                Ok(http1) => http1,
+                // A forwarder without a server fails the handshake.
+                Err(error) if error.kind() == io::ErrorKind::Other => {
+                    forwarder::stay_silent(target.connect(within).await?, silence).await?;
+                    return Err(error);
+                }
+                Err(error) => return Err(error),
+            };
             match dial(WorkerProtocol::Http2).await {
                 Ok(connection) => connection,
-                Err(_) => return Ok((target.pinned(&http1), Some(Support::HTTP1))),
+                Err(_) => {
+                    return Ok(Detection {
+                        target: target.pinned(&http1),
+                        support: Some(Support::HTTP1),
+                        was_silent: false,
+                    });
+                }
             }
         }
     };
     let pinned = target.pinned(&connection);
     let mut is_listening = true;
+    let mut was_silent = false;
     let second = async {
+        was_silent = true;
         let dialed = pinned.dial(within, WorkerProtocol::Http2).await;
         is_listening = dialed.is_ok();
         dialed
     };
     let request = |stream| async { timeout(WITHIN, send_preface(stream)).await? };
-    let support = match forwarder::send(connection, second, request).await {
+    let support = match forwarder::send(connection, second, silence, request).await {
         Ok(support) => Some(support),
         Err(error) if !is_listening || forwarder::has_no_server(&error) => return Err(error),
         Err(error) if error.kind() == io::ErrorKind::TimedOut => None,
         // Some HTTP/1.1 servers close without a response.
         Err(_) => Some(Support::HTTP1),
     };
-    Ok((pinned, support))
+    Ok(Detection {
+        target: pinned,
+        support,
+        was_silent,
+    })
 }
 
 async fn send_preface(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<Support> {

@@ -147,6 +147,54 @@ fn k_hlt_7_server_that_closes_on_every_own_request_works_and_gets_few_silent_con
             .await;
         // One for the protocol, and one for the health path.
         assert_eq!(silent.load(Ordering::Relaxed), 2);
+
+        // A client's unknown request causes no further one.
+        fixture
+            .send(
+                fixture.nodes[0].address("client"),
+                "DELETE",
+                "/favicon.ico",
+                &function.headers(&[]),
+            )
+            .returns(502)
+            .await;
+        sim.advance(secs(10)).await;
+        assert_eq!(silent.load(Ordering::Relaxed), 2);
+    });
+}
+
+#[test]
+fn k_hlt_7_server_that_is_briefly_at_its_limit_of_connections_keeps_its_sessions() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let node = &fixture.nodes[0];
+        let function = fixture.function(&["--protect", "1m"]).await;
+        let worker = Worker::new(&sim, "worker", "eu");
+        let is_full = Arc::<AtomicBool>::default();
+        let flag = Arc::clone(&is_full);
+        listen(&worker, FORWARDER, move |mut stream| {
+            let is_full = flag.load(Ordering::Relaxed);
+            async move {
+                if is_full {
+                    return Ok(());
+                }
+                RequestHeaders::read(&mut stream).await?;
+                respond(&mut stream, 200, "done").await
+            }
+        });
+        start_sidecar(&fixture, &function, &worker, &["--health", "http:/ready"])
+            .attached(1)
+            .await;
+        let id = session_of(&fixture.post(node, &function, "/", &[]).returns(200).await);
+        sim.advance(secs(10)).await;
+        is_full.store(true, Ordering::Relaxed);
+        sim.advance(secs(4)).await;
+        is_full.store(false, Ordering::Relaxed);
+        sim.advance(secs(5)).await;
+        fixture
+            .post(node, &function, "/", &[("nvcf-reqid", &id)])
+            .returns(200)
+            .await;
     });
 }
 
