@@ -65,3 +65,36 @@ fn c_fwd_8_failed_workers_bytes_wait_for_their_reader_without_a_slot() {
         assert_eq!(received, SENT);
     });
 }
+
+#[test]
+fn c_fwd_8d_request_that_is_unread_after_its_response_releases_its_slot() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let node = &fixture.nodes[0];
+        let function = fixture.function(&["--stateless", "--slots", "1"]).await;
+        let worker = Worker::new(&sim, "worker", "eu");
+        listen(&worker, Worker::ADDRESS, async |stream| {
+            let handshake = h2::server::Builder::new()
+                .initial_connection_window_size(1 << 20)
+                .handshake::<_, Bytes>(stream);
+            let mut connection = handshake.await.map_err(std::io::Error::other)?;
+            // A request that is dropped would be reset.
+            let mut unread = Vec::new();
+            while let Some(Ok((request, mut responder))) = connection.accept().await {
+                let _or_closed = responder.send_response(http::Response::new(()), true);
+                unread.push(request);
+            }
+            Ok(())
+        });
+        Sidecar::start(&fixture.cluster, &function, &worker, &["--health", "tcp"])
+            .attached(1)
+            .await;
+        let headers = function.headers(&[]);
+        let body = "x".repeat(SENT);
+        let upload = fixture
+            .client
+            .http1(node.address("client"), "POST", "/", &headers, &body);
+        assert_eq!(upload.await.expect("a response").status(), 200);
+        fixture.post(node, &function, "/", &[]).returns(200).await;
+    });
+}

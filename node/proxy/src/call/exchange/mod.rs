@@ -63,6 +63,10 @@ use tokio::time::{sleep, timeout};
 /// How long to wait for the worker's end of stream after the client has received the whole body and left.
 const END_OF_STREAM_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a worker that has finished its response may leave an HTTP/1.1 client's request unread. That client's close waits
+/// behind the request, so nothing else would release the slot.
+const UNREAD_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// A request body without a length gets one if it has at most this many bytes and ends within this time. Many HTTP/1.1 servers,
 /// such as Django's and `http.server`, read a chunked body as empty (C-FWD-10).
 const MEASURED_MAX: usize = 64 << 10;
@@ -490,11 +494,24 @@ impl Exchange {
     pub(super) async fn forward(&mut self, status: StatusCode) -> End {
         let mut listens = true;
         let mut end_timer = None;
+        let mut unread_timer = None;
+        let is_http1_call =
+            matches!(self.responder, Responder::H1(_)) && status != StatusCode::SWITCHING_PROTOCOLS;
         let both = poll_fn(|cx| {
             let carried = self.poll_both(cx, &mut listens);
             self.watch_progress();
             if carried.is_pending() && self.down.as_ref().is_some_and(Flow::awaits_only_eof) {
                 let wait = end_timer.get_or_insert_with(|| Box::pin(sleep(END_OF_STREAM_TIMEOUT)));
+                return wait.as_mut().poll(cx).map(|()| ForwardOutcome::Whole);
+            }
+            if carried.is_pending()
+                && is_http1_call
+                && self.down.as_ref().is_some_and(Flow::is_done)
+                && let Some(up) = self.up.as_ref().filter(|up| up.has_backlog())
+            {
+                unread_timer.take_if(|(sent, _)| *sent != up.sent());
+                let (_, wait) = unread_timer
+                    .get_or_insert_with(|| (up.sent(), Box::pin(sleep(UNREAD_REQUEST_TIMEOUT))));
                 return wait.as_mut().poll(cx).map(|()| ForwardOutcome::Whole);
             }
             carried
