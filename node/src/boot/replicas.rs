@@ -70,6 +70,9 @@ impl Replicas {
             version,
             slots: found.policy.slots,
             stateless: catalog.stateless(version),
+            is_openai: catalog
+                .interface(version)
+                .is_some_and(|interface| interface.api.is_some()),
             key: key.id,
             key_valid,
             key_expired: !key_valid && !key.revoked,

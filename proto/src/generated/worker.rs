@@ -381,6 +381,9 @@ pub struct Welcome {
     /// The worker's version has `--models`, so the sidecar reports the worker's list.
     #[prost(bool, tag = "16")]
     pub lists_models: bool,
+    /// The worker's version has the API `openai`, so its list may identify the server.
+    #[prost(bool, tag = "17")]
+    pub is_openai: bool,
 }
 /// The bindings of a worker, by a linearizable read after its takeover.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -332,6 +332,7 @@ fn welcome(port: &WorkerPort, hello: &AcceptedHello, stale: &BTreeSet<RequestId>
         restartable: hello.process.is_some() && !hello.grant.stateless,
         inherited: None,
         stateless: hello.grant.stateless,
+        is_openai: hello.grant.is_openai,
         lists_models: port.directories.models(hello.grant.version).is_some(),
     }
 }

@@ -27,6 +27,8 @@ pub struct Grant {
     pub slots: u32,
     /// Whether its calls have no sessions.
     pub stateless: bool,
+    /// Whether it has the API `openai`.
+    pub is_openai: bool,
     /// The key.
     pub key: KeyId,
     /// False if the key is revoked or expired: then only a known worker may reattach, and it drains.

@@ -322,6 +322,7 @@ impl<K: StreamEvents> Stream<'_, K> {
         Box::pin(crate::worker::models::start(
             self.incarnation,
             welcome.lists_models,
+            welcome.is_openai,
         ))
         .await;
         let bounded = |ms| Duration::from_millis(ms).clamp(TIMER_BOUNDS.0, TIMER_BOUNDS.1);

@@ -40,7 +40,11 @@ const IDLE_CHECK: Duration = Duration::from_millis(200);
 const KEEP_ALIVE: Duration = Duration::from_secs(6);
 
 /// Starts the checks that depend on the worker's version, once. It waits briefly until the host of the first call is known.
-pub(crate) async fn start(incarnation: &Arc<WorkerIncarnation>, lists_models: bool) {
+pub(crate) async fn start(
+    incarnation: &Arc<WorkerIncarnation>,
+    lists_models: bool,
+    is_openai: bool,
+) {
     if incarnation.lists_models.set(lists_models).is_err() {
         return;
     }
@@ -53,6 +57,19 @@ pub(crate) async fn start(incarnation: &Arc<WorkerIncarnation>, lists_models: bo
         let _or_later = timeout(host::WELCOME_DELAY_MAX, host::detect(incarnation, PATH)).await;
     } else {
         tasks::spawn(kind, "sidecar-host", host::warn(shared));
+        if is_openai {
+            let identify = identify(Arc::clone(incarnation), incarnation.model_reads.begin());
+            tasks::spawn(kind, "sidecar-models", identify);
+        }
+    }
+}
+
+/// Reads the list once, only to recognize a server that needs one slot.
+async fn identify(incarnation: Arc<WorkerIncarnation>, _read: Option<OwnedRwLockWriteGuard<()>>) {
+    let entries = clock::within(TUNNEL_DELAY_MAX, fetch(&incarnation)).await;
+    let mut entries = entries.and_then(Result::ok).into_iter().flatten();
+    if entries.any(|entry| known_servers::list_interrupts(&entry.to_string())) {
+        limit_to_one_slot(&incarnation);
     }
 }
 
@@ -71,7 +88,10 @@ async fn poll(incarnation: &WorkerIncarnation, mut read: Option<OwnedRwLockWrite
     let mut pause = FIRST_PAUSE;
     loop {
         let fetched = {
-            let mut fetched = pin!(fetch(incarnation));
+            let mut fetched = pin!(async {
+                host::detect(incarnation, PATH).await;
+                fetch(incarnation).await
+            });
             // A slow list must not delay every tunnel.
             let early = clock::within(TUNNEL_DELAY_MAX, &mut fetched).await;
             match early {
@@ -159,7 +179,6 @@ fn comparable(mut entries: Vec<Value>) -> Vec<Value> {
 }
 
 async fn fetch(incarnation: &WorkerIncarnation) -> Result<Vec<Value>, String> {
-    host::detect(incarnation, PATH).await;
     let worker = &incarnation.worker;
     let read = http::Read::Body(BODY_MAX);
     let host = incarnation.host().unwrap_or(worker.target.host());

@@ -117,10 +117,14 @@ fn k_own_1_list_that_interrupts_streams_is_read_only_on_request_and_between_call
 #[test]
 fn k_slot_1_server_that_ends_a_stream_for_another_call_has_one_slot_unless_its_sidecar_says_otherwise()
  {
-    for (flags, slots) in [(&[][..], 1), (&["--slots", "2"], 2)] {
+    for (api, flags, slots) in [
+        (&AUTO[..], &[][..], 1),
+        (&AUTO, &["--slots", "2"], 2),
+        (&["--api", "openai"], &[], 1),
+    ] {
         run(async |sim| {
             let fixture = Fixture::start(&sim, &ONE_NODE).await;
-            let policy = [&AUTO[..], &["--slots", "8", "--queue", "5m"]].concat();
+            let policy = [api, &["--slots", "8", "--queue", "5m"]].concat();
             let llm = fixture.create("llm", &policy).await;
             let server = Server::default();
             let entry = json!({"id": "small", "owned_by": "me", "permissions": []});
