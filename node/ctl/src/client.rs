@@ -116,7 +116,18 @@ async fn connect_to(to: &Target, token: MetadataValue<Ascii>) -> Result<Client, 
     }
     let stream = match scheme.as_str() {
         "https" => secure(to, &address).await?,
-        _ => Stream::clear(dial(to, &address).await?),
+        _ => {
+            let stream = dial(to, &address).await?;
+            if !to.endpoint.contains("://") && !stream.is_to_loopback() {
+                let text = format!(
+                    "the admin token would go to {0} in plaintext: give the cluster's CA with --ca-file or PONTOON_CA_FILE, or, for a \
+                     cluster without TLS, the endpoint http://{0}",
+                    to.endpoint
+                );
+                return Err(CommandError::new(Code::Usage, text));
+            }
+            Stream::clear(stream)
+        }
     };
     Ok(client_over(stream, authority.as_str(), to)
         .await?

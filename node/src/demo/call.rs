@@ -50,7 +50,7 @@ pub enum Output {
 /// The options of `pontoon call`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Address of a node or load balancer; use https:// for TLS. The default port is 10081. With https://, it is 443, or
+    /// Address of a node or load balancer; use https:// for TLS, or http:// for plaintext beyond loopback. The default port is 10081. With https://, it is 443, or
     /// 10443 if there is a CA file
     #[arg(
         long,
@@ -248,11 +248,21 @@ impl Caller {
         }
         let is_secure = settings.endpoint.starts_with("https://");
         let trust = is_secure.then(|| trust(settings)).transpose()?;
-        let connected = channel(&address, trust, has_ca_file).await;
-        let channel = connected.map_err(|cause| Error::Connect {
-            endpoint: address,
+        let failed = |cause| Error::Connect {
+            endpoint: address.clone(),
             cause,
-        })?;
+        };
+        let stream = socket::dial_wan(&address, DIAL_WITHIN).await;
+        let stream = stream.map_err(|error| failed(error.to_string()))?;
+        if !settings.endpoint.contains("://") && !stream.is_to_loopback() {
+            return Err(Error::Usage(format!(
+                "the API key would go to {0} in plaintext: use https://{0}, or, for a cluster without TLS, http://{0}",
+                settings.endpoint
+            )));
+        }
+        let channel = channel(stream, &address, trust, has_ca_file)
+            .await
+            .map_err(failed)?;
         Ok(Self {
             client: GrpcInferenceServiceClient::new(channel),
             metadata,
@@ -320,14 +330,13 @@ fn trust(settings: &CallSettings) -> Result<Trust, Error> {
     trust.map_err(|problem| Error::Usage(problem.0))
 }
 
-/// Connects, over TLS if `trust` is set.
+/// Opens a channel, over TLS if `trust` is set.
 async fn channel(
+    stream: socket::TcpStream,
     address: &str,
     trust: Option<Trust>,
     has_ca_file: bool,
 ) -> Result<Channel, String> {
-    let stream = socket::dial_wan(address, DIAL_WITHIN).await;
-    let stream = stream.map_err(|error| error.to_string())?;
     let stream = match trust {
         Some(trust) if has_ca_file => trust.http2_within(DIAL_WITHIN, stream, address).await?,
         // A public certificate may be a load balancer's. If it is not trusted, the error advises --ca-file.

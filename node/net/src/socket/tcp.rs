@@ -281,6 +281,12 @@ impl TcpStream {
         }
     }
 
+    /// Whether the peer has a loopback address.
+    pub fn is_to_loopback(&self) -> bool {
+        self.peer_addr()
+            .is_ok_and(|peer| peer.ip().to_canonical().is_loopback())
+    }
+
     /// Waits for data, and copies it without consuming it. Returns 0 at the end of the stream.
     pub async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut buffer = ReadBuf::new(buffer);
