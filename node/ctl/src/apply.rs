@@ -25,6 +25,7 @@ pub(super) async fn apply(options: Apply) -> CommandResult {
         file: Vec::new(),
         dry_run: options.dry_run || lacks_consent,
         prune: options.prune,
+        keep_calls: options.keep_calls,
     };
     let mut client = client::connect_for_write(api).await?;
     let mut send = async || {

@@ -2,7 +2,7 @@
 
 use super::args::{ApiArgs, ListArgs, Output};
 use super::values::{count, lifetime, rate, weight};
-use super::version_flags::{Mutable, Policy};
+use super::version_flags::{Mutable, Policy, Switch};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
@@ -54,7 +54,7 @@ pub enum TenantVerb {
     ///
     /// Repeated with --subject, --claim or --function, the command replaces all of the trust's restrictions;
     /// without any of them, it keeps them. The source of the signing keys changes only with --jwks-uri or
-    /// --jwks-file.
+    /// --jwks-file, and management only with --manage or --manage=off.
     Trust(NewTrust),
     /// Removes a trust that `trust` added. Calls in flight continue.
     Distrust(Trust),
@@ -108,6 +108,9 @@ pub struct NewTrust {
     /// File with the issuer's JWK Set. Its public keys are stored in the catalog: repeat the command when they change.
     #[arg(long, value_name = "PATH", conflicts_with = "account")]
     pub jwks_file: Option<PathBuf>,
+    /// Let callers manage the servers of --api openai versions, as with `key create --manage` [default: off for a new trust].
+    #[arg(long, value_enum, num_args = 0..=1, require_equals = true, default_missing_value = "on")]
+    pub manage: Option<Switch>,
 }
 
 /// A tenant or a function.
@@ -201,8 +204,11 @@ pub enum KeyVerb {
         /// Let this client key mint session tokens and links, for a backend that must keep its key out of browsers.
         #[arg(long)]
         may_mint: bool,
-        /// Limit this client key, and the tokens that it mints. `inference` lets it use the models of --api openai versions, but
-        /// not manage their servers. Other rules have a method and a path, such as 'POST /v1/chat/*'. Repeatable.
+        /// Let this client key manage the servers of --api openai versions: pull or delete models, and list all users' files.
+        #[arg(long)]
+        manage: bool,
+        /// Limit this client key, and the tokens that it mints. `inference` allows only the models of --api openai versions.
+        /// Other rules have a method and a path, such as 'POST /v1/chat/*'. Repeatable.
         #[arg(long, value_name = "RULE")]
         allow: Vec<String>,
         #[command(flatten)]
@@ -221,14 +227,18 @@ pub enum KeyVerb {
     },
     /// Lists all keys, without their secrets.
     List(ListArgs),
-    /// Revokes a key: new calls with it are rejected, and its workers drain. Calls in flight and workers' sessions continue;
-    /// `pontoon session end --key` ends a client key's.
+    /// Revokes a key, and aborts its calls. Its workers get no more calls unless they present another key.
+    ///
+    /// A client key's sessions stay; `pontoon session end --key` ends them.
     Revoke {
         /// Id or subject of the key, not its secret.
         id: String,
         /// Revoke it even if it is the last admin key.
         #[arg(long)]
         force: bool,
+        /// For a rotation: let calls in flight finish, and let workers keep their sessions while they drain.
+        #[arg(long)]
+        keep_calls: bool,
         /// Show the key, but don't revoke it.
         #[arg(long)]
         dry_run: bool,
@@ -370,6 +380,9 @@ pub struct Apply {
     /// Also remove the functions, versions, keys and trusts of the file's tenants that are not in the file. Needs --yes.
     #[arg(long)]
     pub prune: bool,
+    /// Let the calls of pruned keys finish, as with `key revoke --keep-calls`.
+    #[arg(long, requires = "prune")]
+    pub keep_calls: bool,
     /// Confirm --prune.
     #[arg(long)]
     pub yes: bool,
@@ -447,19 +460,19 @@ pub enum VersionState {
 pub enum VersionVerb {
     /// Creates a version of a function; it is active immediately.
     ///
-    /// Example: pontoon version create --function llm --name v2 --from v1 --slots 8
+    /// Example: pontoon version create --function llm --name v2 --slots 8
     Create {
         /// Function of the version.
-        #[arg(long, value_name = "NAME|UUID")]
+        #[arg(long, value_name = "NAME|UUID", groups = ["may_be_stateless", "may_have_api"])]
         function: String,
         #[arg(long, help = VERSION_NAME, value_parser = NonEmptyStringValueParser::new())]
         name: Option<String>,
         /// Id to use [default: a new one].
         #[arg(long, value_name = "UUID")]
         id: Option<String>,
-        /// Copy all settings, limits and regions of this version, and then apply the flags. Without it, settings without a flag get
-        /// their defaults.
-        #[arg(long, value_name = "VERSION", groups = ["may_be_stateless", "may_have_api"], value_parser = NonEmptyStringValueParser::new(), display_order = 0)]
+        /// Copy all settings, limits and regions of this version, and then apply the flags. `none` starts from the defaults
+        /// [default: the newest version that gets calls].
+        #[arg(long, value_name = "VERSION|none", value_parser = NonEmptyStringValueParser::new(), display_order = 0)]
         from: Option<String>,
         #[command(flatten)]
         policy: Policy,
@@ -475,8 +488,8 @@ pub enum VersionVerb {
     Set(SetVersion),
     /// Forgets a model whose workers have departed, so that its calls no longer wait.
     ///
-    /// Otherwise a version remembers it for seven days. The command says if another model may then respond to that name. The findings
-    /// about the model's failed calls and lost machines end too.
+    /// Otherwise a version remembers it for seven days. Its calls then get 404. The findings about the model's failed calls and lost
+    /// machines end too.
     ForgetModel {
         /// Id, name or FUNCTION/NAME of the version; or the name of a function, for all its versions.
         id: String,

@@ -23,6 +23,7 @@ pub mod cert;
 mod client;
 mod context;
 mod debug;
+pub mod defaults;
 pub mod delegation;
 mod ensure;
 mod entities;

@@ -3,11 +3,10 @@
 use super::client;
 use super::nouns::{ApiArgs, SetVersion, VersionState};
 use super::reply::{CommandResult, into_reply, note, note_dry_run};
-use super::table::{printable, show};
+use super::table::show;
 use super::version_flags::{VERSION, value_name};
-use super::{limits, pages, routes, unchanged};
+use super::{defaults, limits, routes, unchanged};
 use pontoon_proto::admin as pb;
-use std::collections::BTreeSet;
 
 /// `pontoon version set`.
 pub(super) async fn set(options: SetVersion) -> CommandResult {
@@ -54,30 +53,10 @@ pub(super) async fn set(options: SetVersion) -> CommandResult {
 pub(super) async fn forget_model(request: pb::ForgetModelRequest, api: ApiArgs) -> CommandResult {
     let dry_run = request.dry_run;
     let mut client = client::connect_for_write(&api).await?;
-    let name = request.model.clone();
     let version = into_reply(&api, client.forget_model(request).await)?;
     note_dry_run(dry_run, "forget this model");
+    let consequence = "another model may respond to a forgotten name, as in 0.8.0";
     // The model is forgotten, so an error here must not fail the command.
-    let workers = pages::workers(&mut client, pb::ListWorkersRequest::default()).await;
-    let workers = into_reply(&api, workers).ok();
-    if let Some(others) = workers.and_then(|workers| substitute(&version, &workers)) {
-        note(&printable(&format!(
-            "once {name} is forgotten, {others} may respond to that name; a version with `--models A,B` rejects it instead"
-        )));
-    }
+    let _or_unknown = defaults::can_store(&api, &mut client, consequence).await;
     Ok(show(api.output, &version, VERSION))
-}
-
-/// The model that may respond to an unknown name, because the servers decide about it (C-MOD-8).
-fn substitute(version: &pb::Version, workers: &[pb::Worker]) -> Option<String> {
-    let own = workers
-        .iter()
-        .filter(|worker| worker.version_id == version.id);
-    let lists = BTreeSet::from_iter(own.map(|worker| &worker.models[..]));
-    match Vec::from_iter(lists)[..] {
-        [] => Some("the model of the next worker".to_owned()),
-        [[only]] => Some(format!("the model {only}")),
-        [_] | [[], ..] => Some("another model".to_owned()),
-        _ => None,
-    }
 }

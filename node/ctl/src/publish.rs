@@ -35,6 +35,7 @@ struct Published {
 }
 
 pub(super) async fn run(options: Publish) -> CommandResult {
+    options.policy.check()?;
     let api = &options.api;
     let client = &mut client::connect_for_write(api).await?;
     let entrance = PublicEndpoints::of(api, client, options.region.as_deref()).await?;
@@ -111,7 +112,7 @@ async fn version(
             function_id: function.id.clone(),
             id,
             name: "v1".to_owned(),
-            policy: Some(policy.message()),
+            policy: Some(policy.with_defaults(api, client).await?),
         };
         return into_reply(api, client.create_version(request).await);
     }
@@ -126,7 +127,7 @@ async fn version(
             "has several active versions: repeat the flags that only one of them has, or use `pontoon key create`".to_owned()
         }
         (_, Some(flag)) => format!(
-            "exists with another value for {flag}: omit that flag, change it with `pontoon version set`, or add a version with `pontoon version create --function {name} --from VERSION`"
+            "exists with another value for {flag}: omit that flag, change it with `pontoon version set`, or add a version with `pontoon version create --function {name}`"
         ),
         (_, None) => "has no active version: activate one with `pontoon version set ID --state active`".to_owned(),
     };

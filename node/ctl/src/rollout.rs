@@ -1,4 +1,4 @@
-//! `pontoon version create` for a function that has versions already: copies the settings of one, and reports those that are lost.
+//! `pontoon version create`: selects the version to copy, and merges its settings with the flags.
 
 use super::client::Client;
 use super::exit::{Code, CommandError};
@@ -7,11 +7,13 @@ use super::reply::{into_reply, not_found, note};
 use super::table::printable;
 use super::version_flags::Policy;
 use super::{names, pages};
-use pontoon_net::text::shell_word;
 use pontoon_proto::admin as pb;
 use pontoon_proto::head::AFFINITY;
 
-/// Creates a version. `flags` are the source of the request's policy, and `from` names the version to copy.
+/// The value of `--from` that copies no version.
+const NO_SOURCE: &str = "none";
+
+/// Creates a version with the settings of `flags`. `from` names the version to copy.
 pub(super) async fn create(
     api: &ApiArgs,
     client: &mut Client,
@@ -19,27 +21,39 @@ pub(super) async fn create(
     flags: &Policy,
     from: Option<String>,
 ) -> Result<pb::Version, CommandError> {
+    flags.check()?;
     let list = pb::ListVersionsRequest {
         function_id: request.function_id.clone(),
         ..Default::default()
     };
-    let versions = into_reply(api, pages::versions(client, list).await)?;
-    let old = match &from {
+    let mut versions = into_reply(api, pages::versions(client, list).await)?;
+    let source = match from.as_deref() {
+        Some(NO_SOURCE) => None,
         Some(text) => Some(find(&versions, text)?),
-        None => newest(client, &versions).await,
+        None => {
+            // A repeated command must send the same settings, also if other versions were created since.
+            if versions
+                .iter()
+                .any(|one| names::is_same_id(&one.id, &request.id))
+            {
+                versions.retain(|one| names::is_same_id(&one.id, &request.id));
+            }
+            newest(client, &versions).await
+        }
     };
-    let source = old.filter(|_| from.is_some());
-    if let Some(source) = source {
-        request.policy = Some(merge(flags, chosen(source)));
+    let Some(source) = source else {
+        request.policy = Some(flags.with_defaults(api, client).await?);
+        return into_reply(api, client.create_version(request).await);
+    };
+    if from.is_none() {
+        let source = printable(label(source));
+        note(&format!(
+            "copying the settings of version {source}; --from {NO_SOURCE} starts from the defaults"
+        ));
     }
-    let mut new = into_reply(api, client.create_version(request).await)?;
-    if let Some(source) = source {
-        new = copy_limit_and_regions(api, client, source, new).await?;
-    }
-    if let Some(old) = old {
-        note_lost(flags, old, &new, from.is_some());
-    }
-    Ok(new)
+    request.policy = Some(merge(flags, chosen(source)));
+    let new = into_reply(api, client.create_version(request).await)?;
+    copy_limit_and_regions(api, client, source, new).await
 }
 
 fn find<'a>(versions: &'a [pb::Version], text: &str) -> Result<&'a pb::Version, CommandError> {
@@ -60,7 +74,8 @@ fn label(version: &pb::Version) -> &str {
     }
 }
 
-/// Only the audit log knows the order of creation. Among versions that it has forgotten, active ones and higher names count as newer.
+/// The newest version that gets calls, or else the newest. Only the audit log knows the order of creation. Among versions that it has
+/// forgotten, higher names count as newer.
 async fn newest<'a>(client: &mut Client, versions: &'a [pb::Version]) -> Option<&'a pb::Version> {
     if versions.len() < 2 {
         return versions.first();
@@ -73,7 +88,8 @@ async fn newest<'a>(client: &mut Client, versions: &'a [pb::Version]) -> Option<
     let log = log.map(|log| log.into_inner().entries).unwrap_or_default();
     versions.iter().max_by_key(|one| {
         let created = log.iter().position(|entry| entry.what.contains(&one.id));
-        (created, one.state == "active", one.name.len(), &one.name)
+        let gets_calls = one.state == "active" && one.weight != Some(0);
+        (gets_calls, created, one.name.len(), &one.name)
     })
 }
 
@@ -95,9 +111,6 @@ fn chosen(version: &pb::Version) -> pb::VersionPolicy {
     if policy.affinity.strip_prefix("header:") == Some(AFFINITY) {
         policy.affinity.clear();
     }
-    if policy.pin == "connection" {
-        policy.pin.clear();
-    }
     policy
 }
 
@@ -111,11 +124,19 @@ fn merge(flags: &Policy, mut old: pb::VersionPolicy) -> pb::VersionPolicy {
             idle_ms: None,
             protect_ms: None,
             private: false,
+            shared_names: false,
             pin: String::new(),
             session_header: String::new(),
             session_key: String::new(),
             ..old
         };
+    }
+    // A session key makes a version shared, unless it was private by an explicit flag.
+    if flags.shared || old.shared_names && !new.session_key.is_empty() {
+        old.private = false;
+    }
+    if flags.shared && old.session_key == "subject" {
+        old.session_key.clear();
     }
     let text = |new: String, old: String| if new.is_empty() { old } else { new };
     pb::VersionPolicy {
@@ -133,7 +154,8 @@ fn merge(flags: &Policy, mut old: pb::VersionPolicy) -> pb::VersionPolicy {
         forward_credentials: new.forward_credentials || old.forward_credentials,
         stateless: new.stateless || old.stateless,
         private: new.private || old.private,
-        pin: flags.pin.map_or(old.pin, |_| new.pin),
+        shared_names: old.private && old.shared_names && !new.private,
+        pin: text(new.pin, old.pin),
         placement: text(new.placement, old.placement),
         api: text(new.api, old.api),
         affinity: text(new.affinity, old.affinity),
@@ -183,86 +205,4 @@ async fn copy_limit_and_regions(
         new = into_reply(api, client.set_version_regions(request).await).map_err(incomplete)?;
     }
     Ok(new)
-}
-
-fn note_lost(flags: &Policy, old: &pb::Version, new: &pb::Version, is_copy: bool) {
-    let lost = lost(flags, old, new);
-    if lost.is_empty() {
-        return;
-    }
-    let old = printable(label(old));
-    let mut text = format!(
-        "the new version lacks these settings of {old}: {}",
-        printable(&lost.join(", "))
-    );
-    if !is_copy {
-        text += &format!("; to keep them, create it with --from {}", shell_word(&old));
-    }
-    note(&text);
-}
-
-/// The settings of `old` that `new` lacks, although no flag has changed them.
-fn lost(flags: &Policy, old: &pb::Version, new: &pb::Version) -> Vec<String> {
-    let given = as_flags(&merge(flags, pb::VersionPolicy::default()));
-    let kept = as_flags(&new.policy.clone().unwrap_or_default());
-    let mut lost = Vec::new();
-    for setting in as_flags(&chosen(old)) {
-        let (flag, value) = &setting;
-        if !kept.contains(&setting) && given.iter().all(|(other, _)| other != flag) {
-            lost.push(format!("{flag} {value}").trim_end().to_owned());
-        }
-    }
-    if old.limit.unwrap_or_default() != new.limit.unwrap_or_default() {
-        lost.push("its limits".to_owned());
-    }
-    if (&old.spill, &old.regions) != (&new.spill, &new.regions) {
-        lost.push("its regions".to_owned());
-    }
-    lost
-}
-
-/// The flag and the value of each setting that is present.
-fn as_flags(policy: &pb::VersionPolicy) -> Vec<(&'static str, String)> {
-    let time = |ms: Option<u64>| {
-        let units = [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
-        let (unit, size) = units
-            .into_iter()
-            .find(|(_, size)| ms.is_some_and(|ms| ms % size == 0))?;
-        Some(format!("{}{unit}", ms? / size))
-    };
-    let switch = |is_on: bool| is_on.then(String::new);
-    let text = |value: &str| (!value.is_empty()).then(|| value.to_owned());
-    let number = |value: u32| (value > 0).then(|| value.to_string());
-    let all = [
-        ("--private", switch(policy.private)),
-        ("--stateless", switch(policy.stateless)),
-        ("--api", text(&policy.api)),
-        ("--models", text(&policy.models.join(","))),
-        ("--session-header", text(&policy.session_header)),
-        ("--session-key", text(&policy.session_key)),
-        ("--pin", text(&policy.pin)),
-        ("--slots", number(policy.slots)),
-        ("--per-user", number(policy.per_user)),
-        ("--protect", time(policy.protect_ms)),
-        ("--window", time(policy.window_ms)),
-        ("--window-max", time(policy.window_max_ms)),
-        ("--idle", time(policy.idle_ms)),
-        ("--wait", time(policy.wait_ms)),
-        ("--queue", time(policy.queue_ms)),
-        ("--grace", time(policy.grace_ms)),
-        ("--placement", text(&policy.placement)),
-        ("--affinity", text(&policy.affinity)),
-        ("--retry", switch(policy.retry)),
-        (
-            "--eject",
-            policy
-                .eject
-                .map(|is_on| if is_on { "on" } else { "off" }.to_owned()),
-        ),
-        ("--forward-credentials", switch(policy.forward_credentials)),
-    ];
-    let present = all
-        .into_iter()
-        .filter_map(|(flag, value)| Some((flag, value?)));
-    present.collect()
 }

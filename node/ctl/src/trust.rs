@@ -6,7 +6,8 @@ use super::nouns::{ApiArgs, NewTrust, Trust};
 use super::pages;
 use super::reply::{CommandResult, into_reply, note, note_dry_run};
 use super::table::{list_short, printable, show};
-use super::{client, names, unchanged};
+use super::version_flags::Switch;
+use super::{client, defaults, names, unchanged};
 use pontoon_net::text;
 use pontoon_proto::admin as pb;
 use std::path::Path;
@@ -29,6 +30,7 @@ const TRUST: &[&str] = &[
     "claims",
     "function_ids",
     "keys",
+    "manage",
 ];
 
 /// Maximum size of a key file, in bytes: the admin API accepts requests of 256 KiB.
@@ -41,6 +43,7 @@ pub(super) async fn trust(rules: NewTrust) -> CommandResult {
     let mut client = client::connect_for_write(&of.api).await?;
     let request = pb::SetTrustRequest {
         trusted: true,
+        manage: manage(&mut client, &rules).await?,
         restrictions: restrictions(&of.api, &mut client, &rules).await?,
         jwks_uri: rules.jwks_uri.clone().unwrap_or_default(),
         jwks: jwks.unwrap_or_default(),
@@ -58,6 +61,27 @@ pub(super) async fn trust(rules: NewTrust) -> CommandResult {
     }
     note_dry_run(of.dry_run, "add this trust");
     Ok(show(of.api.output, &trust, TRUST))
+}
+
+/// The request's `manage`. It is off for a new trust, which the admin API would allow to manage.
+async fn manage(client: &mut Client, rules: &NewTrust) -> Result<Option<bool>, CommandError> {
+    let api = &rules.of.api;
+    let given = rules.manage.map(Switch::is_on);
+    if !defaults::can_store(api, client, defaults::TRUST_MANAGES).await? {
+        if given == Some(true) {
+            note("--manage can't be stored yet: repeat this command once the format has risen");
+        }
+        return Ok(given);
+    }
+    let trusts = into_reply(
+        api,
+        pages::trusts(client, pb::ListTrustsRequest::default()).await,
+    )?;
+    let meant = request(&rules.of);
+    let is_new = !trusts
+        .iter()
+        .any(|trust| unchanged::is_meant(trust, &meant));
+    Ok(given.or(is_new.then_some(false)))
 }
 
 /// Removes a trust.

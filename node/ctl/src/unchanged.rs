@@ -40,16 +40,18 @@ async fn tenants(client: &mut Client) -> Option<Vec<pb::Tenant>> {
     )
 }
 
+/// Whether a request names this trust.
+pub(super) fn is_meant(trust: &pb::Trust, request: &pb::SetTrustRequest) -> bool {
+    (&trust.issuer, &trust.audience, &trust.account)
+        == (&request.issuer, &request.audience, &request.account)
+}
+
 pub(super) async fn distrust(client: &mut Client, request: &pb::SetTrustRequest) -> Option<String> {
     let mut trusts = pages::trusts(client, pb::ListTrustsRequest::default())
         .await
         .ok()?
         .into_inner();
-    let meant = (&request.issuer, &request.audience, &request.account);
-    if trusts
-        .iter()
-        .any(|trust| (&trust.issuer, &trust.audience, &trust.account) == meant)
-    {
+    if trusts.iter().any(|trust| is_meant(trust, request)) {
         return None;
     }
     trusts.retain(|trust| is_named(&trust.tenant_id, &trust.tenant_name, &request.tenant));
@@ -103,15 +105,15 @@ pub(super) async fn suspend(client: &mut Client, given: &str) -> Option<String> 
     )
 }
 
-pub(super) async fn revoke(client: &mut Client, id: &str) -> Option<String> {
+pub(super) async fn revoke(client: &mut Client, id: &str, keep_calls: bool) -> Option<String> {
     // One key is cheaper to read than all of them.
     let dry_run = pb::RevokeKeyRequest {
-        keep_last_admin: false,
         id: id.to_owned(),
         dry_run: true,
+        ..Default::default()
     };
     let key = client.revoke_key(dry_run).await.ok()?.into_inner();
-    if !key.revoked {
+    if !key.revoked || key.keeps_calls && !keep_calls {
         return None;
     }
     let keys = pages::keys(client, pb::ListKeysRequest::default())

@@ -2,7 +2,8 @@
 //! Each sends requests to the admin API and formats the response.
 
 use super::client;
-use super::exit::CommandError;
+use super::defaults;
+use super::exit::{Code, CommandError};
 use super::nouns::{
     ApiArgs, FunctionVerb, GroupVerb, KeyKind, KeyVerb, ListArgs, Noun, Output, TenantVerb,
     VersionVerb,
@@ -80,6 +81,7 @@ const KEY: &[&str] = &[
     "revoked",
     "may_mint",
     "allow",
+    "manage",
 ];
 
 /// Runs a command; returns the text for stdout. A list that is watched is printed here.
@@ -221,6 +223,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
             expires_in,
             one_session,
             may_mint,
+            manage,
             allow,
             api,
         } => {
@@ -231,6 +234,12 @@ async fn key(verb: KeyVerb) -> CommandResult {
                 KeyKind::Operator => "operator",
                 KeyKind::Admin => "admin",
             };
+            if manage && kind != "client" {
+                return Err(CommandError::new(
+                    Code::Usage,
+                    "only client keys call model servers: omit --manage",
+                ));
+            }
             let mut client = client::connect_for_write(&api).await?;
             let tenant = match tenant {
                 None if matches!(kind, "client" | "worker") => {
@@ -242,6 +251,9 @@ async fn key(verb: KeyVerb) -> CommandResult {
             for name in function {
                 function_ids.push(names::function_of(&api, &mut client, &tenant, name).await?);
             }
+            let no_manage = kind == "client"
+                && !manage
+                && defaults::can_store(&api, &mut client, defaults::KEY_MANAGES).await?;
             let request = pb::CreateKeyRequest {
                 kind: kind.into(),
                 tenant_id: tenant,
@@ -255,17 +267,10 @@ async fn key(verb: KeyVerb) -> CommandResult {
                 one_session,
                 may_mint,
                 allow,
+                no_manage,
             };
-            let is_unrestricted = kind == "client" && request.allow.is_empty();
-            let may_manage_models =
-                is_unrestricted && reaches_openai(&mut client, &request).await.unwrap_or(false);
             let reply = into_reply(&api, client.create_key(request).await)?;
             note("save the secret: it can't be shown again");
-            if may_manage_models {
-                note(
-                    "this key can also use the servers' management routes, such as deleting a model; `--allow inference` prevents that",
-                );
-            }
             Ok(match api.output {
                 Output::Json => json(&reply),
                 Output::Table | Output::Wide => show(
@@ -294,23 +299,34 @@ async fn key(verb: KeyVerb) -> CommandResult {
         KeyVerb::Revoke {
             id,
             force,
+            keep_calls,
             dry_run,
             api,
         } => {
             let mut client = client::connect_for_write(&api).await?;
             let id = names::key(&api, &mut client, id).await?;
-            let unchanged = unchanged::revoke(&mut client, &id).await;
+            let unchanged = unchanged::revoke(&mut client, &id, keep_calls).await;
             let request = pb::RevokeKeyRequest {
                 id,
                 dry_run,
                 keep_last_admin: !force,
+                keep_calls,
             };
             let key = into_reply(&api, client.revoke_key(request).await)?;
             unchanged.inspect(|text| note(text));
             note_dry_run(dry_run, "revoke this key");
+            let has_calls = matches!(key.kind.as_str(), "client" | "worker" | "admin");
+            let aborts = has_calls
+                && !keep_calls
+                && defaults::can_store(&api, &mut client, defaults::CALLS_CONTINUE).await?;
             if key.kind == "client" && !dry_run {
+                let rest = if aborts {
+                    "its calls in flight are aborted, and its sessions stay"
+                } else {
+                    "its sessions and calls in flight continue"
+                };
                 note(&format!(
-                    "its sessions and calls in flight continue: end them with `pontoon session end --key {}`",
+                    "{rest}: end them with `pontoon session end --key {}`",
                     key.id
                 ));
             }
@@ -409,7 +425,7 @@ async fn version(verb: VersionVerb) -> CommandResult {
                 function_id,
                 id: id.unwrap_or_default(),
                 name: name.unwrap_or_default(),
-                policy: Some(policy.message()),
+                policy: None,
             };
             let version = rollout::create(&api, &mut client, request, &policy, from).await?;
             Ok(show(api.output, &version, VERSION))
@@ -439,36 +455,4 @@ async fn version(verb: VersionVerb) -> CommandResult {
             entities::delete_version(id, dry_run, api).await
         }
     }
-}
-
-/// Whether a client key may call an `--api openai` version. It is only for a hint, so it reads one page of each list.
-async fn reaches_openai(
-    client: &mut client::Client,
-    key: &pb::CreateKeyRequest,
-) -> Result<bool, tonic::Status> {
-    const PAGE_SIZE: u32 = 500;
-    let mut functions = key.function_ids.clone();
-    if functions.is_empty() {
-        let request = pb::ListFunctionsRequest {
-            tenant_id: key.tenant_id.clone(),
-            page_size: PAGE_SIZE,
-            ..Default::default()
-        };
-        let page = client.list_functions(request).await?.into_inner();
-        functions.extend(page.functions.into_iter().map(|function| function.id));
-    }
-    let request = pb::ListVersionsRequest {
-        function_id: if let [only] = &functions[..] {
-            only.clone()
-        } else {
-            String::new()
-        },
-        page_size: PAGE_SIZE,
-        ..Default::default()
-    };
-    let versions = client.list_versions(request).await?.into_inner().versions;
-    Ok(versions.iter().any(|version| {
-        functions.contains(&version.function_id)
-            && version.policy.iter().any(|policy| policy.api == "openai")
-    }))
 }

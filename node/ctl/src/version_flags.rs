@@ -1,5 +1,9 @@
 //! The settings of a version on the command line: their flags, their columns, and the message that they become.
 
+use super::args::ApiArgs;
+use super::client::Client;
+use super::defaults;
+use super::exit::{Code, CommandError};
 use super::values::duration;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
@@ -54,7 +58,7 @@ pub struct Mutable {
 /// The settings of a new version.
 #[derive(Args, Clone, Debug)]
 #[command(group = clap::ArgGroup::new("no_sessions").args(["stateless", "worker_api"]).multiple(true))]
-// The flags that imply a stateless version, and an API. `version create --from` joins both groups.
+// The flags that imply a stateless version, and an API. `version create` joins both groups, because it may copy those.
 #[command(group = clap::ArgGroup::new("may_be_stateless").args(["stateless", "worker_api"]).multiple(true))]
 #[command(group = clap::ArgGroup::new("may_have_api").args(["worker_api"]).multiple(true))]
 #[command(mut_arg("slots", |slots| slots.help("Number of concurrent sessions or stateless calls per worker [default: 1]")))]
@@ -63,7 +67,7 @@ pub struct Mutable {
 #[command(mut_arg("retry", |retry| retry.num_args(0).requires("may_be_stateless")))]
 pub struct Policy {
     /// The workers' API. Requests under /v1/ are then routed by their `model`. Implies --stateless.
-    #[arg(id = "worker_api", long = "api", value_name = "API", value_enum, conflicts_with_all = ["pin", "window", "window_max", "idle", "protect", "private"], display_order = 0)]
+    #[arg(id = "worker_api", long = "api", value_name = "API", value_enum, conflicts_with_all = ["pin", "window", "window_max", "idle", "protect", "private", "shared"], display_order = 0)]
     pub api: Option<Api>,
     /// Route each call to a worker that lists its model in GET /v1/models. `auto` allows all their models, and a list only those.
     #[arg(long, value_name = "auto|NAME,...", value_delimiter = ',', requires = "may_have_api", value_parser = NonEmptyStringValueParser::new(), display_order = 0)]
@@ -73,10 +77,13 @@ pub struct Policy {
     /// Forward the clients' credentials to the worker.
     #[arg(long, help_heading = "Queues and routing")]
     pub forward_credentials: bool,
-    /// Only the caller that opened a session may resume or end it; other callers of the tenant get "not found".
+    /// Let all callers of the tenant use a session whose id or name they know. Otherwise only the user who opened it can.
+    #[arg(long, conflicts_with_all = ["stateless", "private"], help_heading = "Sessions")]
+    pub shared: bool,
+    /// Give each user session names of their own, so that two users' sessions can have the same name.
     #[arg(long, conflicts_with = "stateless", help_heading = "Sessions")]
     pub private: bool,
-    /// How calls without a request id are assigned to sessions [default: connection].
+    /// How calls without a request id are assigned to sessions [default: strict].
     #[arg(long, value_enum, help_heading = "Sessions")]
     pub pin: Option<Pin>,
     /// The workers keep no state between calls: each call goes to any free worker, and a slot is one call.
@@ -96,7 +103,7 @@ pub struct Policy {
     #[arg(long, value_name = "NAME", conflicts_with_all = ["no_sessions", "pin"], value_parser = NonEmptyStringValueParser::new(), help_heading = "Sessions")]
     pub session_header: Option<String>,
     /// The part of a request that names the session to get or create: query:NAME, header:NAME, or path:N for the Nth segment.
-    /// With `subject`, each user has one session; that implies --private.
+    /// With `subject`, each user has one session. That implies --private, and the others --shared unless you add --private.
     #[arg(long, value_name = "KEY", conflicts_with = "no_sessions", value_parser = NonEmptyStringValueParser::new(), help_heading = "Sessions")]
     pub session_key: Option<String>,
 }
@@ -148,7 +155,7 @@ pub enum Switch {
 }
 
 impl Switch {
-    fn is_on(self) -> bool {
+    pub(super) fn is_on(self) -> bool {
         self == Self::On
     }
 }
@@ -165,7 +172,9 @@ pub enum Placement {
 /// Which session calls without a request id belong to.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pin {
-    /// The session of their connection.
+    /// The session of their connection. If that has ended, the next gRPC call fails with NOT_FOUND.
+    Strict,
+    /// The session of their connection, or silently a new one, as in NVCF.
     Connection,
     /// A new session for each call.
     Never,
@@ -223,7 +232,7 @@ impl Mutable {
 }
 
 impl Policy {
-    /// The first flag that differs from the settings of an existing version. Flags with their default values never differ.
+    /// The first flag that differs from the settings of an existing version. `--slots 1` never differs.
     pub(super) fn differs_from(&self, existing: &pb::VersionPolicy) -> Option<&'static str> {
         let pb::VersionPolicy {
             slots,
@@ -247,6 +256,7 @@ impl Policy {
             retry,
             eject,
             models,
+            shared_names: _,
         } = self.message();
         let time = |wanted: Option<u64>, existing: Option<u64>| {
             wanted.is_some_and(|ms| ms != existing.unwrap_or(0))
@@ -273,9 +283,13 @@ impl Policy {
                 "--forward-credentials",
                 forward_credentials && !existing.forward_credentials,
             ),
-            ("--private", private && !existing.private),
+            (
+                "--private",
+                private && (!existing.private || existing.shared_names),
+            ),
+            ("--shared", self.shared && existing.private),
             ("--stateless", stateless && !existing.stateless),
-            ("--pin", self.pin == Some(Pin::Never) && pin != existing.pin),
+            ("--pin", text(&pin, &existing.pin)),
             ("--affinity", text(&affinity, &existing.affinity)),
             ("--api", text(&api, &existing.api)),
             (
@@ -297,6 +311,38 @@ impl Policy {
             .find_map(|(flag, differs)| differs.then_some(flag))
     }
 
+    /// Rejects the contradiction that clap can't express.
+    pub(super) fn check(&self) -> Result<(), CommandError> {
+        if self.shared && self.session_key.as_deref() == Some("subject") {
+            return Err(CommandError::new(
+                Code::Usage,
+                "--session-key subject gives each user a private session: omit --shared",
+            ));
+        }
+        Ok(())
+    }
+
+    /// The settings of a version that copies no other: a strict pin and private sessions, unless the flags or the format prevent that.
+    pub(super) async fn with_defaults(
+        &self,
+        api: &ApiArgs,
+        client: &mut Client,
+    ) -> Result<pb::VersionPolicy, CommandError> {
+        let given = self.message();
+        let mut safe = given.clone();
+        if !self.stateless && self.api.is_none() {
+            if self.pin.is_none() && self.session_header.is_none() {
+                safe.pin = value_name(Some(Pin::Strict));
+            }
+            safe.shared_names = !self.shared && !self.private && self.session_key.is_none();
+            safe.private |= safe.shared_names;
+        }
+        let is_safe =
+            safe != given && defaults::can_store(api, client, defaults::VERSION_IS_SHARED).await?;
+        Ok(if is_safe { safe } else { given })
+    }
+
+    /// The settings that the flags give.
     pub(super) fn message(&self) -> pb::VersionPolicy {
         let mutable = self.mutable.request();
         pb::VersionPolicy {
@@ -313,9 +359,10 @@ impl Policy {
             retry: mutable.retry.unwrap_or(false),
             eject: mutable.eject,
             forward_credentials: self.forward_credentials,
-            pin: value_name(self.pin.or(Some(Pin::Connection))),
+            pin: value_name(self.pin),
             stateless: self.stateless,
             private: self.private,
+            shared_names: false,
             api: value_name(self.api),
             session_header: self.session_header.clone().unwrap_or_default(),
             session_key: self.session_key.clone().unwrap_or_default(),

@@ -55,7 +55,18 @@ impl Function {
 
     /// Creates another version with its own worker key.
     pub async fn add_version(&self, cluster: &Cluster, policy: &[&str]) -> Function {
-        let create = [&["version", "create", "--function", &self.function], policy].concat();
+        let create = [
+            &[
+                "version",
+                "create",
+                "--from",
+                "none",
+                "--function",
+                &self.function,
+            ],
+            policy,
+        ]
+        .concat();
         let version = text(&cluster.admin(&create).await["id"]);
         let key = [
             "key",

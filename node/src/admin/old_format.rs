@@ -30,7 +30,8 @@ impl Context {
         let mut changed = self.cluster.catalog().changed();
         let is_decided = |_: &u64| {
             let catalog = self.catalog();
-            catalog.can_serve() || upgrade_advice(&catalog, me).is_some()
+            let is_settled = catalog.can_serve() && catalog.format() >= catalog.format_supported();
+            is_settled || upgrade_advice(&catalog, me).is_some()
         };
         let _or_late = tokio::time::timeout(super::GROUP_WAIT, changed.wait_for(is_decided)).await;
         let catalog = self.catalog();

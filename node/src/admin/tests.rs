@@ -277,6 +277,7 @@ async fn a_dry_run_changes_nothing_and_the_real_run_does() {
     for (dry_run, revoked) in [(true, false), (false, true)] {
         let request = pb::RevokeKeyRequest {
             keep_last_admin: false,
+            keep_calls: false,
             id: id.clone(),
             dry_run,
         };

@@ -3,7 +3,7 @@
 use super::Context;
 use super::access::Caller;
 use super::read::parse;
-use super::write::unknown;
+use super::write::{atomic, unknown};
 use pontoon_net::external::ExternalServer;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{FunctionId, TenantId};
@@ -45,26 +45,40 @@ impl Context {
                 .map_err(|why| Status::invalid_argument(format!("issuer {why}")))?;
         }
         let actor = || caller.actor.clone();
-        let mut command = Command::SetTrust {
+        let mut commands = vec![Command::SetTrust {
             party: party.clone(),
             tenant,
             trusted: request.trusted,
             actor: actor(),
-        };
-        if restrictions.is_some() || keys.is_some() {
-            if !request.trusted {
-                return Err(Status::invalid_argument(
-                    "a trust is removed as a whole: omit restrictions and keys",
-                ));
-            }
-            let rules = Command::SetTrustRules {
+        }];
+        let has_rules = restrictions.is_some() || keys.is_some();
+        if !request.trusted && (has_rules || request.manage.is_some()) {
+            return Err(Status::invalid_argument(
+                "a trust is removed as a whole: omit restrictions and keys",
+            ));
+        }
+        let is_new = request.trusted && catalog.tenant_trusting(&party).is_none();
+        if is_new || restrictions.is_some() {
+            let wanted = restrictions.clone().unwrap_or_default();
+            check_strangers(&catalog, &party, &wanted).map_err(|problem| {
+                Status::invalid_argument(format!(
+                    "{problem}: add --subject or --claim, or admit all of them with --subject '*'"
+                ))
+            })?;
+        }
+        if has_rules {
+            commands.push(Command::SetTrustRules {
                 party: party.clone(),
                 restrictions,
                 keys,
                 actor: actor(),
-            };
-            command = Command::All(vec![command, rules]);
+            });
         }
+        let manage = request.manage.or(is_new.then_some(true));
+        commands.extend(
+            manage.and_then(|may_manage| manage_command(&catalog, &party, may_manage, actor())),
+        );
+        let command = atomic(commands);
         // The response shows the result also on a dry run.
         let catalog = self.check_command(command.clone())?;
         let written = self
@@ -82,6 +96,20 @@ impl Context {
         }
         Ok(written.with(trust))
     }
+}
+
+/// The command that lets a trust's callers manage model servers or not; `None` if it has that setting already.
+pub(super) fn manage_command(
+    catalog: &Catalog,
+    party: &TrustedParty,
+    may_manage: bool,
+    actor: String,
+) -> Option<Command> {
+    (catalog.trust_may_manage(party) != may_manage).then(|| Command::SetTrustManage {
+        party: party.clone(),
+        may_manage,
+        actor,
+    })
 }
 
 /// The source of signing keys that a request names, if it names one.
@@ -151,8 +179,33 @@ fn restrictions(
     })
 }
 
-/// Whether any customer of a shared issuer passes the restrictions. Functions limit what callers may do, not who they are.
-fn admits_strangers(restrictions: &Restrictions) -> bool {
+/// Rejects restrictions that would open a trust to all customers of a shared issuer. A stored trust may stay open.
+pub(super) fn check_strangers(
+    catalog: &Catalog,
+    party: &TrustedParty,
+    wanted: &Restrictions,
+) -> Result<(), String> {
+    let was_open = catalog.tenant_trusting(party).is_some()
+        && admits_strangers(party, &catalog.trust_rules(party).restrictions);
+    if was_open || !admits_strangers(party, wanted) {
+        return Ok(());
+    }
+    Err(format!(
+        "any customer of {party} can get a token that this trust would accept"
+    ))
+}
+
+/// Whether any customer of a shared issuer passes the restrictions, although they don't ask for that with the subject `*`.
+/// Functions limit what callers may do, not who they are.
+fn admits_strangers(party: &TrustedParty, restrictions: &Restrictions) -> bool {
+    let TrustedParty::Issuer { issuer, .. } = party else {
+        return false;
+    };
+    let host = issuer.trim_start_matches("https://").trim_end_matches('/');
+    if !SHARED_ISSUERS.contains(&host) || restrictions.subjects.iter().any(|pattern| pattern == "*")
+    {
+        return false;
+    }
     // The subjects of GitHub and GitLab begin like this for all customers.
     let matches_all = |pattern: &String| {
         pattern.trim_matches('*').is_empty()
@@ -173,12 +226,7 @@ pub(super) fn warning(
     party: &TrustedParty,
     tenant: TenantId,
 ) -> Option<pb::Warning> {
-    let TrustedParty::Issuer { issuer, .. } = party else {
-        return None;
-    };
-    let host = issuer.trim_start_matches("https://").trim_end_matches('/');
-    let is_open = SHARED_ISSUERS.contains(&host)
-        && admits_strangers(&catalog.trust_rules(party).restrictions);
+    let is_open = admits_strangers(party, &catalog.trust_rules(party).restrictions);
     let tenant = &catalog.tenant(tenant).filter(|_| is_open)?.name;
     Some(pb::Warning {
         kind: pontoon_ctl::findings::Kind::Setting.into(),
@@ -209,6 +257,7 @@ pub(super) fn view(catalog: &Catalog, party: &TrustedParty, tenant: TenantId) ->
             .map(|(name, value)| format!("{name}={value}"))
             .collect(),
         function_ids: functions.iter().map(ToString::to_string).collect(),
+        manage: catalog.trust_may_manage(party),
         warning: warning
             .map(|warning| format!("{}: {}", warning.what, warning.cure))
             .unwrap_or_default(),
@@ -231,6 +280,10 @@ mod tests {
 
     #[test]
     fn c_key_6_restrictions_that_every_customer_passes_count_as_none() {
+        let party = TrustedParty::Issuer {
+            issuer: "https://gitlab.com".to_owned(),
+            audience: "pontoon".to_owned(),
+        };
         for (subjects, claim, expected) in [
             (&[][..], None, true),
             (&["**"], None, true),
@@ -238,7 +291,8 @@ mod tests {
             (&[], Some("aud"), true),
             (&["repo:acme/*"], None, false),
             (&["*@acme.example"], None, false),
-            (&["*"], Some("hd"), false),
+            (&["**"], Some("hd"), false),
+            (&["*"], None, false),
         ] {
             let restrictions = Restrictions {
                 subjects: subjects.iter().map(|&subject| subject.to_owned()).collect(),
@@ -246,7 +300,7 @@ mod tests {
                 functions: Vec::new(),
             };
             assert_eq!(
-                admits_strangers(&restrictions),
+                admits_strangers(&party, &restrictions),
                 expected,
                 "{restrictions:?}"
             );

@@ -49,6 +49,7 @@ pub(super) fn from_message(mut asked: pb::VersionPolicy) -> Result<VersionSpec, 
         no_ejection: asked.eject == Some(false),
         protect_ms: asked.protect_ms.unwrap_or(0),
         private: asked.private,
+        shared_names: asked.shared_names,
         grace_ms: asked.grace_ms,
         queue_ms: asked.queue_ms,
         affinity,
@@ -77,11 +78,13 @@ pub(super) fn to_message(spec: &VersionSpec) -> pb::VersionPolicy {
             _ if stateless => "",
             Pin::Connection => "connection",
             Pin::Never => "never",
+            Pin::Strict => "strict",
         }
         .into(),
         protect_ms: of_sessions(spec.protect_ms),
         stateless,
         private: spec.private,
+        shared_names: spec.shared_names,
         per_user: spec.per_user.unwrap_or(0),
         retry: spec.retries,
         eject: Some(!spec.no_ejection),
@@ -256,7 +259,10 @@ fn interface(policy: &mut pb::VersionPolicy) -> Result<Option<Interface>, Status
         ));
     }
     policy.stateless |= api.is_some();
-    policy.private |= session_key == Some(SessionKey::Subject) && !policy.stateless;
+    if session_key == Some(SessionKey::Subject) && !policy.stateless {
+        policy.private = true;
+        policy.shared_names = false;
+    }
     if session_header.is_some() && !policy.stateless {
         let protect_ms = *policy
             .protect_ms
@@ -417,9 +423,10 @@ fn policy(asked: pb::VersionPolicy) -> Result<VersionPolicy, Status> {
         pin: match asked.pin.as_str() {
             "" | "connection" => Pin::Connection,
             "never" => Pin::Never,
+            "strict" => Pin::Strict,
             _ => {
                 return Err(Status::invalid_argument(
-                    "pin must be `connection` or `never`",
+                    "pin must be `strict`, `connection` or `never`",
                 ));
             }
         },

@@ -89,6 +89,7 @@ impl Context {
             one_session: request.one_session,
             may_mint: request.may_mint,
             allow: request.allow,
+            no_manage: request.no_manage,
             ..KeySpec::new(
                 KeyId::from_random(random::bytes()),
                 kind,
@@ -130,10 +131,8 @@ impl Context {
         }
         let mut written = Written::default();
         if !request.dry_run {
-            let command = Command::RevokeKey {
-                id,
-                actor: caller.actor.clone(),
-            };
+            let abort_at = (!request.keep_calls).then(clock::unix_ms);
+            let command = atomic(self.catalog().revocation(id, abort_at, &caller.actor));
             written = self.write(&caller, command, &request.id).await?;
         }
         let catalog = self.catalog();
@@ -187,6 +186,7 @@ impl Context {
         target: &str,
     ) -> Result<u64, Status> {
         let group = self.cluster.catalog();
+        group.state().check_format(&command).or_else(into_status)?;
         let command = group.state().with_origin(command, caller.origin(target));
         let proposed = group.propose(command, GROUP_WAIT).await.map_err(|error| match error {
             ProposeError::Unavailable => Status::unavailable(format!(
@@ -352,6 +352,10 @@ fn key_kind(request: &pb::CreateKeyRequest) -> Result<(KeyClass, KeyKind), Statu
         needless(
             request.may_mint,
             "only client keys mint session tokens: omit may_mint",
+        )?;
+        needless(
+            request.no_manage,
+            "only client keys call model servers: omit no_manage",
         )?;
         needless(
             !request.allow.is_empty(),

@@ -694,7 +694,7 @@ pub struct Close {
     #[prost(string, tag = "6")]
     pub request_id: ::prost::alloc::string::String,
     /// Of a tunnel: session_ended, released, node_stopping, worker_closed, worker_goaway, protocol, broken,
-    /// silent. Of a control stream: node_stopping, sidecar_closed, silent, broken,
+    /// silent, key_revoked. Of a control stream: node_stopping, sidecar_closed, silent, broken,
     /// replaced, sidecar_stopped, second_hello, worker_dead, key_invalid, refused.
     #[prost(string, tag = "7")]
     pub reason: ::prost::alloc::string::String,
@@ -1097,6 +1097,9 @@ pub struct Trust {
     /// Set if third parties can obtain tokens that this trust accepts.
     #[prost(string, tag = "11")]
     pub warning: ::prost::alloc::string::String,
+    /// As in SetTrustRequest.
+    #[prost(bool, tag = "12")]
+    pub manage: bool,
 }
 /// Limits a trust to some callers and functions. An empty list restricts nothing.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1141,6 +1144,9 @@ pub struct SetTrustRequest {
     /// The JWK Set itself, as JSON. Set at most one of `jwks_uri` and `jwks`.
     #[prost(string, tag = "9")]
     pub jwks: ::prost::alloc::string::String,
+    /// Whether its callers may use the management routes of model servers. Unset keeps that; for a new trust, it means true.
+    #[prost(bool, optional, tag = "10")]
+    pub manage: ::core::option::Option<bool>,
 }
 /// Selects a page of trusts.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1193,6 +1199,9 @@ pub struct CreateKeyRequest {
     /// allows the routes of a guest, on versions with the API openai.
     #[prost(string, repeated, tag = "9")]
     pub allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// On versions with the API openai, this client key and its tokens may use only the routes of a guest.
+    #[prost(bool, tag = "10")]
+    pub no_manage: bool,
 }
 /// A credential of a client, a worker or an operator, without its secret.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1242,6 +1251,12 @@ pub struct Key {
     /// The methods and paths that it is limited to; empty for all.
     #[prost(string, repeated, tag = "15")]
     pub allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether this client key may use the management routes of model servers.
+    #[prost(bool, tag = "16")]
+    pub manage: bool,
+    /// Whether it was revoked without aborting its calls.
+    #[prost(bool, tag = "17")]
+    pub keeps_calls: bool,
 }
 /// A new key and its secret.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1285,6 +1300,9 @@ pub struct RevokeKeyRequest {
     /// Reject the request if this is the last valid admin key, unless the caller uses the bootstrap token.
     #[prost(bool, tag = "3")]
     pub keep_last_admin: bool,
+    /// Let the key's calls in flight finish, and its workers keep their sessions. Below format 13, they always do.
+    #[prost(bool, tag = "4")]
+    pub keep_calls: bool,
 }
 /// Describes a new browser link.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1493,7 +1511,7 @@ pub struct VersionPolicy {
     /// Whether `authorization`, the cookie and credentials in WebSocket subprotocols are forwarded to the worker.
     #[prost(bool, tag = "6")]
     pub forward_credentials: bool,
-    /// `connection` (default) or `never`.
+    /// `connection` (default), `strict` or `never`. With `strict`, a gRPC call fails once if its connection's session has ended.
     #[prost(string, tag = "7")]
     pub pin: ::prost::alloc::string::String,
     /// How long a session keeps its slot after its client disconnects cleanly, in milliseconds; unset: 0. After that, it
@@ -1542,6 +1560,10 @@ pub struct VersionPolicy {
     /// How long a call may wait while its workers are busy, in milliseconds; unset: `wait_ms`.
     #[prost(uint64, optional, tag = "21")]
     pub queue_ms: ::core::option::Option<u64>,
+    /// With `private`: a session's name belongs to the tenant, and another owner's call for it fails. Otherwise each owner has names
+    /// of its own.
+    #[prost(bool, tag = "22")]
+    pub shared_names: bool,
 }
 /// A revision of a function.
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
@@ -1860,6 +1882,9 @@ pub struct ApplyCatalogPart {
     /// Remove the functions, versions, keys and trusts of the file's tenants that the file does not have.
     #[prost(bool, tag = "3")]
     pub prune: bool,
+    /// As in RevokeKeyRequest, for the keys that `prune` revokes.
+    #[prost(bool, tag = "4")]
+    pub keep_calls: bool,
 }
 /// The result of applying a catalog file.
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]

@@ -23,8 +23,8 @@ struct Case {
     later: &'static str,
 }
 
-/// Some settings exclude each other, so there are two versions. The first names every field, so a new one must be added here.
-fn cases() -> [Case; 2] {
+/// Some settings exclude each other, so there are several versions. The first names every field, so a new one must be added here.
+fn cases() -> [Case; 4] {
     let id = VersionId::from_random([1; 16]);
     let function = FunctionId::from_random([2; 16]);
     let default = VersionSpec::new(id, function);
@@ -65,6 +65,25 @@ fn cases() -> [Case; 2] {
         no_ejection: true,
         models: None,
         queue_ms: Some(90_000),
+        shared_names: false,
+    };
+    let by_default = VersionSpec {
+        policy: VersionPolicy {
+            pin: Pin::Strict,
+            ..VersionPolicy::default()
+        },
+        private: true,
+        shared_names: true,
+        name: Some("defaults".to_owned()),
+        packs: true,
+        regions: Regions::Home,
+        ..default.clone()
+    };
+    let as_nvcf = VersionSpec {
+        name: Some("nvcf".to_owned()),
+        packs: true,
+        regions: Regions::Home,
+        ..default.clone()
     };
     let stateless = VersionSpec {
         affinity: Some("x-user".to_owned()),
@@ -90,6 +109,18 @@ fn cases() -> [Case; 2] {
             spec: stateless,
             immutable: "--api openai --affinity header:x-user --models small,large",
             shared: "--name stateless --retry",
+            later: "--regions home",
+        },
+        Case {
+            spec: by_default,
+            immutable: "",
+            shared: "--name defaults --placement pack",
+            later: "--regions home",
+        },
+        Case {
+            spec: as_nvcf,
+            immutable: "--shared --pin connection",
+            shared: "--name nvcf --placement pack",
             later: "--regions home",
         },
     ]
@@ -171,7 +202,8 @@ fn every_setting_of_a_version_survives_every_path() {
             ..
         } in cases()
         {
-            let create = |function| format!("version create --function {function} {immutable}");
+            let create =
+                |function| format!("version create --from none --function {function} {immutable}");
             let created = command(&node, &format!("{} {shared}", create("created"))).await;
             let created = command(
                 &node,

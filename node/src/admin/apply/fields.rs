@@ -1,4 +1,4 @@
-//! Describes the records of a catalog as the keys and values of a catalog file. Defaults are left out.
+//! Describes the records of a catalog as the keys and values of a catalog file. Most defaults are left out.
 
 use super::values::Fields;
 use pontoon_net::clock;
@@ -161,7 +161,7 @@ impl Record {
             }
             Record::Version(id) => {
                 let spec = catalog.version_spec(catalog.version(*id)?);
-                super::version::show(&spec, &mut fields);
+                super::version::show(&spec, catalog.has_safe_defaults(), &mut fields);
                 fields.put(
                     "weight",
                     catalog
@@ -194,6 +194,9 @@ impl Record {
                 fields.put("one_session", key.one_session);
                 fields.put("may_mint", key.may_mint);
                 fields.put("allow", key.allow);
+                if matches!(key.kind, KeyKind::Client { .. }) && catalog.has_safe_defaults() {
+                    fields.put_bool("manage", !key.no_manage);
+                }
             }
             Record::Trust(tenant, party) => {
                 catalog
@@ -226,6 +229,9 @@ fn trust(catalog: &Catalog, tenant: TenantId, party: &TrustedParty, fields: &mut
             .collect::<Vec<_>>(),
     );
     fields.put_functions(catalog, tenant, &rules.restrictions.functions);
+    if catalog.has_safe_defaults() {
+        fields.put_bool("manage", catalog.trust_may_manage(party));
+    }
     match &rules.keys {
         SigningKeys::Discovery => {}
         SigningKeys::Uri(uri) => fields.put("jwks_uri", uri.as_str()),

@@ -64,7 +64,7 @@ pub(super) struct Key {
 
 pub(super) struct Trust {
     pub(super) place: Place,
-    /// Has the issuer, audience, account and signing keys.
+    /// Has the issuer, audience, account, signing keys and `manage`.
     pub(super) request: pb::SetTrustRequest,
     pub(super) subjects: Vec<String>,
     pub(super) claims: Vec<(String, String)>,
@@ -209,12 +209,14 @@ fn client_key(table: &mut Table<'_>) -> Option<Key> {
     if let Err(problem) = pontoon_raft::catalog::validate_rules(&allow) {
         table.fail("allow", problem);
     }
+    let no_manage = table.boolean("manage") == Some(false);
     let key = key(table)?;
     Some(Key {
         spec: KeySpec {
             one_session,
             may_mint,
             allow,
+            no_manage,
             ..key.spec
         },
         functions,
@@ -272,6 +274,7 @@ fn trust(table: &mut Table<'_>) -> Trust {
             account,
             jwks_uri,
             jwks,
+            manage: table.boolean("manage"),
             ..Default::default()
         },
         subjects: restriction(table, "subjects", "subject"),

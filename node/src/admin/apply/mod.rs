@@ -42,6 +42,7 @@ impl Context {
             mut file,
             dry_run,
             prune,
+            keep_calls,
         } = parts.message().await?.unwrap_or_default();
         while let Some(part) = parts.message().await? {
             file.extend(part.file);
@@ -56,6 +57,7 @@ impl Context {
         let options = plan::Options {
             actor: caller.actor.clone(),
             prune,
+            abort_at: (!keep_calls).then(clock::unix_ms),
             clear_text: self.clear_text,
             directories: self.directories("")?,
         };

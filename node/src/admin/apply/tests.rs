@@ -123,6 +123,7 @@ fn try_plan(catalog: &Catalog, text: &str, prune: bool) -> Result<Plan, Vec<Stri
     let options = Options {
         actor: "test".to_owned(),
         prune,
+        abort_at: Some(1),
         clear_text: false,
         directories: Vec::new(),
     };

@@ -26,6 +26,11 @@ impl Fields {
         self.0.push((key, text));
     }
 
+    /// Adds a boolean, even if it is false.
+    pub(super) fn put_bool(&mut self, key: &'static str, value: bool) {
+        self.0.push((key, value.to_string()));
+    }
+
     pub(super) fn get(&self, key: &str) -> &str {
         self.0
             .iter()

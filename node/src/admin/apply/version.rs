@@ -1,11 +1,11 @@
 //! Converts between a [`VersionSpec`] and its keys in a catalog file.
 
-use super::table::{self, Table};
+use super::table::{self, Place, Table};
 use super::values::{self, Fields};
 use crate::admin::version_settings::{AUTO, from_message, to_message};
 use pontoon_proto::admin as pb;
 use pontoon_proto::head::AFFINITY;
-use pontoon_raft::catalog::command::{Limit, LimitChange, VersionPolicy, VersionState};
+use pontoon_raft::catalog::command::{Limit, LimitChange, Pin, VersionPolicy, VersionState};
 use pontoon_raft::catalog::{Regions, SPAN_MS_MAX, VersionSpec};
 use pontoon_raft::machine::{GRACE_MAX, GRACE_MIN, SLOTS_MAX};
 use std::time::Duration;
@@ -15,13 +15,14 @@ use toml::de::DeValue;
 const GRACE_MS: u64 = pontoon_ctl::PUBLISHED_GRACE.as_millis() as u64;
 
 /// The keys of a version that only apply to sessions.
-const OF_SESSIONS: [&str; 8] = [
+const OF_SESSIONS: [&str; 9] = [
     "window",
     "window_max",
     "idle",
     "protect",
     "pin",
     "private",
+    "shared",
     "session_header",
     "session_key",
 ];
@@ -72,6 +73,8 @@ fn policy(table: &mut Table<'_>) -> Option<VersionSpec> {
             _ => table::strings(value).filter(|names| !names.is_empty()),
         },
     );
+    let private = table.boolean("private");
+    let shared = table.boolean("shared");
     let asked = pb::VersionPolicy {
         slots: table.integer("slots", 1, SLOTS_MAX.into()).unwrap_or(1) as u32,
         window_ms: duration(table, "window", zero, week),
@@ -83,7 +86,8 @@ fn policy(table: &mut Table<'_>) -> Option<VersionSpec> {
         grace_ms: duration(table, "grace", GRACE_MIN, GRACE_MAX).or(Some(GRACE_MS)),
         forward_credentials: table.boolean("forward_credentials").unwrap_or(false),
         stateless: table.boolean("stateless").unwrap_or(false),
-        private: table.boolean("private").unwrap_or(false),
+        private: private.unwrap_or(shared == Some(false)),
+        shared_names: private.is_none() && shared == Some(false),
         pin: table.string("pin").unwrap_or_default(),
         affinity: table.string("affinity").unwrap_or_default(),
         api: table.string("api").unwrap_or_default(),
@@ -101,6 +105,15 @@ fn policy(table: &mut Table<'_>) -> Option<VersionSpec> {
         .find(|key| is_stateless && table.place.has(key))
     {
         table.fail(key, "a stateless version has no sessions: remove this key");
+        return None;
+    }
+    if shared.is_some()
+        && (shared == private || shared == Some(true) && asked.session_key == "subject")
+    {
+        table.fail(
+            "shared",
+            "contradicts `private` or `session_key`: remove one",
+        );
         return None;
     }
     let window_ms = asked.window_ms.unwrap_or(30_000);
@@ -134,6 +147,35 @@ fn policy(table: &mut Table<'_>) -> Option<VersionSpec> {
     None
 }
 
+/// Takes the settings whose defaults have changed from an existing version, unless the file has them.
+pub(super) fn keep_omitted(spec: &mut VersionSpec, present: &VersionSpec, place: &Place) {
+    if !place.has("pin") {
+        spec.policy.pin = present.policy.pin;
+    }
+    if !place.has("private") {
+        spec.private |= present.private && !place.has("shared");
+        spec.shared_names = spec.private && present.shared_names;
+    }
+}
+
+/// A new version with a strict pin and private sessions, unless the file has other values.
+pub(super) fn with_safe_defaults(spec: &VersionSpec, place: &Place) -> VersionSpec {
+    let mut safe = spec.clone();
+    let has_sessions = spec.affinity.is_none();
+    if has_sessions && !place.has("pin") && spec.policy.pin == Pin::Connection {
+        safe.policy.pin = Pin::Strict;
+    }
+    if has_sessions
+        && !["private", "shared", "session_key"]
+            .iter()
+            .any(|key| place.has(key))
+    {
+        safe.private = true;
+        safe.shared_names = true;
+    }
+    safe
+}
+
 fn duration(
     table: &mut Table<'_>,
     key: &'static str,
@@ -154,8 +196,9 @@ fn duration(
         .map(|time| time.as_millis() as u64)
 }
 
-/// Adds the settings that differ from their defaults, except for the limit.
-pub(super) fn show(spec: &VersionSpec, fields: &mut Fields) {
+/// Adds the settings that differ from their defaults, except for the limit. With `is_explicit`, that always includes those whose
+/// defaults have changed.
+pub(super) fn show(spec: &VersionSpec, is_explicit: bool, fields: &mut Fields) {
     let policy = to_message(spec);
     let default = VersionPolicy::default();
     // A session header changes the defaults of `window`, `protect` and `pin`.
@@ -179,17 +222,19 @@ pub(super) fn show(spec: &VersionSpec, fields: &mut Fields) {
     );
     fields.put("session_header", policy.session_header);
     fields.put("session_key", policy.session_key);
-    fields.put(
-        "pin",
-        unless(policy.pin, "connection").filter(|_| has_defaults),
-    );
-    fields.put("private", policy.private);
+    let has_pin = has_defaults && (is_explicit || spec.policy.pin != Pin::Connection);
+    fields.put("pin", has_pin.then_some(policy.pin));
+    if spec.private && !spec.shared_names {
+        fields.put("private", true);
+    } else if is_explicit && !policy.stateless {
+        fields.put_bool("shared", !spec.private);
+    }
     fields.put("forward_credentials", policy.forward_credentials);
     fields.put("placement", unless(policy.placement, "spread"));
     fields.put("per_user", spec.per_user);
     fields.put("retry", spec.retries);
     if spec.no_ejection {
-        fields.0.push(("eject", "false".to_owned()));
+        fields.put_bool("eject", false);
     }
     for (key, ms, default) in [
         (

@@ -13,8 +13,11 @@ use sha2::{Digest as _, Sha256};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The format that this build writes. It reads all earlier ones.
-const FORMAT: u32 = 7;
+/// The newest format. This build reads all earlier ones.
+const FORMAT: u32 = 8;
+
+/// The format of the last release. It is written while the catalog can be rolled back.
+const RELEASED_FORMAT: u32 = 7;
 
 /// The first field, which identifies the file as an export. Its value is the format.
 const MARK: &str = "\"pontoon_catalog_export\":";
@@ -58,6 +61,8 @@ pub(super) enum Unusable {
 /// The records of a catalog that another cluster can import.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Export {
+    #[serde(rename = "pontoon_catalog_export")]
+    format: u32,
     /// The id of the source cluster.
     pub(super) cluster: String,
     /// The time of the export, in UTC (RFC 3339).
@@ -71,6 +76,9 @@ pub(super) struct Export {
     /// The models that workers have listed, so that their calls wait after an import (C-SCH-5).
     #[serde(default)]
     pub(super) models: Vec<(VersionId, Model)>,
+    /// The names that no other model may answer (C-MOD-8).
+    #[serde(default)]
+    pub(super) forgotten_models: Vec<(VersionId, String)>,
 }
 
 /// An exported tenant.
@@ -89,6 +97,9 @@ pub(super) struct Tenant {
     /// The rules of those trusts that have any.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) trust_rules: Vec<(TrustedParty, TrustRules)>,
+    /// Those trusts whose callers may manage model servers.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) managing_trusts: Vec<TrustedParty>,
 }
 
 /// An exported function.
@@ -122,6 +133,11 @@ impl Tenant {
             limit: catalog.limit(Limited::Tenant(tenant.id)),
             trusts: catalog.parties_of(tenant.id).cloned().collect(),
             trust_rules: rules.filter(|(_, rules)| !is_default(rules)).collect(),
+            managing_trusts: catalog
+                .parties_of(tenant.id)
+                .filter(|party| catalog.has_safe_defaults() && catalog.trust_may_manage(party))
+                .cloned()
+                .collect(),
         }
     }
 }
@@ -154,6 +170,11 @@ impl Export {
     pub(super) fn of(catalog: &Catalog, cluster: String, time: String, stale: bool) -> Export {
         let versions = catalog.versions();
         Export {
+            format: if catalog.has_safe_defaults() {
+                FORMAT
+            } else {
+                RELEASED_FORMAT
+            },
             cluster,
             time,
             stale,
@@ -168,12 +189,16 @@ impl Export {
             versions: versions.map(|one| catalog.version_spec(one)).collect(),
             keys: catalog.keys().map(|one| catalog.key_spec(one)).collect(),
             models: models(catalog),
+            forgotten_models: catalog
+                .versions_with_models()
+                .flat_map(|(id, models)| models.forgotten().map(move |name| (id, name.to_owned())))
+                .collect(),
         }
     }
 
     /// Serializes the export.
     pub(super) fn write(&self) -> Result<String, serde_json::Error> {
-        let mut text = format!("{{\n  {MARK} {FORMAT},\n");
+        let mut text = format!("{{\n  {MARK} {},\n", self.format);
         text += &format!(
             "  \"cluster\": {},\n",
             serde_json::to_string(&self.cluster)?
@@ -186,6 +211,9 @@ impl Export {
         text += &list("keys", &self.keys)?;
         if !self.models.is_empty() {
             text += &list("models", &self.models)?;
+        }
+        if !self.forgotten_models.is_empty() {
+            text += &list("forgotten_models", &self.forgotten_models)?;
         }
         let end = end(&text);
         Ok(text + "  " + &end)

@@ -13,7 +13,7 @@ use pontoon_proto::{MODEL_LIST_BYTES_MAX, MODELS_MAX};
 use pontoon_raft::catalog::command::{
     Command, Function, KeyKind, Limit, LimitChange, Limited, Reply, Setting, Tenant, VersionState,
 };
-use pontoon_raft::catalog::{Catalog, KeySpec, Model, Regions, SpecError, VersionSpec};
+use pontoon_raft::catalog::{Catalog, Claim, KeySpec, Model, Regions, SpecError, VersionSpec};
 use pontoon_raft::machine::Machine as _;
 use serde::Serialize;
 use serde_json::Value;
@@ -111,6 +111,9 @@ impl Planner {
         for models in export.models.chunk_by(|one, next| one.0 == next.0) {
             self.models(models);
         }
+        for (version, model) in &export.forgotten_models {
+            self.forgotten_model(*version, model);
+        }
         for (region, count) in std::mem::take(&mut self.regions) {
             let known: Vec<&str> = self
                 .catalog
@@ -159,6 +162,12 @@ impl Planner {
                     actor: self.actor.clone(),
                 }),
         );
+        let managing = tenant.managing_trusts.iter();
+        group.extend(managing.map(|party| Command::SetTrustManage {
+            party: party.clone(),
+            may_manage: true,
+            actor: self.actor.clone(),
+        }));
         if self.add("tenant", tenant.id.0, group) {
             self.plan.tenants += 1;
         }
@@ -271,6 +280,23 @@ impl Planner {
         }
     }
 
+    fn forgotten_model(&mut self, version: VersionId, model: &str) {
+        let is_unknown = self.catalog.models(version).is_some_and(|models| {
+            models
+                .claim(model)
+                .is_none_or(|claim| claim == Claim::Possible)
+                && models.forgotten().all(|name| name != model)
+        });
+        if is_unknown && self.catalog.has_safe_defaults() {
+            let forget = Command::ForgetModel {
+                version,
+                model: model.to_owned(),
+                actor: self.actor.clone(),
+            };
+            self.add("version", version.0, vec![forget]);
+        }
+    }
+
     /// The commands that create a version as inactive.
     fn create_version(&mut self, version: &VersionSpec) -> Vec<Command> {
         let mut spec = VersionSpec {
@@ -303,7 +329,7 @@ impl Planner {
                 ..key.clone()
             };
             self.compare("key", key.id.0, &known, &wanted);
-            if key.revoked && !known.revoked && self.add("key", key.id.0, vec![self.revoke(key)]) {
+            if key.revoked && !known.revoked && self.add("key", key.id.0, self.revoke(key)) {
                 self.plan.revoked += 1;
             }
             return;
@@ -441,11 +467,9 @@ impl Planner {
         }
     }
 
-    fn revoke(&self, key: &KeySpec) -> Command {
-        Command::RevokeKey {
-            id: key.id,
-            actor: self.actor.clone(),
-        }
+    fn revoke(&self, key: &KeySpec) -> Vec<Command> {
+        self.catalog
+            .revocation(key.id, Some(pontoon_net::clock::unix_ms()), &self.actor)
     }
 
     fn set_state(&self, id: VersionId, state: VersionState) -> Command {
@@ -475,12 +499,15 @@ fn remedy(noun: &str, field: &str) -> String {
         ("tenant" | "function", "name") => "rename",
         ("tenant", "suspended") => "suspend` or `resume",
         ("tenant", "limit") => "limit",
-        ("tenant", "trusts" | "trust_rules") => "trust` or `distrust",
+        ("tenant", "trusts" | "trust_rules" | "managing_trusts") => "trust` or `distrust",
         ("function", "weights") => "weigh",
         ("function", "aliases") => "alias",
         ("function", "shared_with") => "share` or `unshare",
         ("version", "name" | "limit" | "protect_ms" | "grace_ms" | "regions" | "state") => "set",
         ("version", "policy" | "packs" | "per_user" | "retries" | "no_ejection") => "set",
+        ("key", "no_manage") => {
+            return "set its `manage` with `pontoon apply`, and import again".to_owned();
+        }
         _ => return "it can't be changed: import into a cluster that lacks this one".to_owned(),
     };
     format!("make it the same with `pontoon {noun} {verbs}`, and import again")

@@ -134,7 +134,7 @@ pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
         trusting.all(|tenant| records.tenants.contains_key(tenant)),
         "somebody speaks for no tenant",
     )?;
-    let mut ruled = records.trust_rules.keys();
+    let mut ruled = records.trust_rules.keys().chain(&records.managing);
     ensure(
         ruled.all(|party| records.parties.contains_key(party)),
         "rules belong to no trust",

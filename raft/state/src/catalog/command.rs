@@ -351,12 +351,21 @@ pub enum Command {
         /// The proposer's wall clock, in seconds since 1970.
         unix: u64,
     },
-    /// Forgets a model that only departed workers have listed.
+    /// Forgets a model that no present worker lists.
     ForgetModel {
         /// Its version.
         version: VersionId,
         /// Its name.
         model: String,
+        /// For the audit trail.
+        actor: String,
+    },
+    /// Sets whether a trust's callers may use the management routes of model servers. Needs format 13.
+    SetTrustManage {
+        /// The trust.
+        party: TrustedParty,
+        /// False limits them to the inference routes.
+        may_manage: bool,
         /// For the audit trail.
         actor: String,
     },

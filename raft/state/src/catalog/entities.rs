@@ -135,6 +135,8 @@ pub enum Pin {
     Connection,
     /// Each such call opens a session.
     Never,
+    /// As `Connection`, but a gRPC call fails once if that session has ended. Needs format 13.
+    Strict,
 }
 
 impl Default for VersionPolicy {

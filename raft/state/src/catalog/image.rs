@@ -3,12 +3,12 @@
 //! The entry format in the settings determines which parts follow the first one. So until its format is raised, a catalog is
 //! encoded exactly as older builds encode it, and they can read it.
 
-use super::models::Remembered;
-use super::{Catalog, Indexes, Records};
+use super::{Catalog, Indexes, Models, Records};
 use crate::format::{
     ACCESS_FORMAT, ACME_LIMITS_FORMAT, ISOLATION_FORMAT, LIMITS_FORMAT, REMEMBERED_MODELS_FORMAT,
     ROUTES_FORMAT, SETTINGS_FORMAT, SHARES_FORMAT,
 };
+use pontoon_proto::format::SAFE_DEFAULTS_FORMAT;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::ser::SerializeTuple as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -59,6 +59,11 @@ fn has_acme_limits(records: &Records) -> bool {
     records.settings.format >= ACME_LIMITS_FORMAT
 }
 
+/// Whether the managing trusts and the forgotten models of each version with models follow those limits.
+fn has_managing(records: &Records) -> bool {
+    records.settings.format >= SAFE_DEFAULTS_FORMAT
+}
+
 impl From<Catalog> for Image {
     fn from(catalog: Catalog) -> Image {
         Image(catalog.records)
@@ -93,7 +98,8 @@ impl Serialize for Image {
             + 4 * usize::from(access)
             + 4 * usize::from(has_epochs(records))
             + 2 * usize::from(has_remembered(records))
-            + usize::from(has_acme_limits(records));
+            + usize::from(has_acme_limits(records))
+            + 2 * usize::from(has_managing(records));
         let mut parts = to.serialize_tuple(count)?;
         parts.serialize_element(records)?;
         parts.serialize_element(&records.limits)?;
@@ -131,13 +137,18 @@ impl Serialize for Image {
         if has_acme_limits(records) {
             parts.serialize_element(&records.acme.retry_after)?;
         }
+        if has_managing(records) {
+            parts.serialize_element(&records.managing)?;
+            let all = records.models.values().map(|models| &models.forgotten);
+            parts.serialize_element(&Vec::from_iter(all))?;
+        }
         parts.end()
     }
 }
 
 impl<'de> Deserialize<'de> for Image {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Image, D::Error> {
-        from.deserialize_tuple(21, Parts)
+        from.deserialize_tuple(23, Parts)
     }
 }
 
@@ -183,17 +194,9 @@ impl<'de> Visitor<'de> for Parts {
             records.acme = parts.next_element()?.ok_or_else(missing)?;
         }
         if has_remembered(&records) {
-            let all: Vec<Remembered> = parts.next_element()?.ok_or_else(missing)?;
-            if all.len() != records.models.len() {
-                return Err(missing());
-            }
-            let versions = records.models.into_iter().zip(all);
-            records.models = versions
-                .map(|((id, mut models), remembered)| {
-                    Arc::make_mut(&mut models).remembered = remembered;
-                    (id, models)
-                })
-                .collect();
+            let all = parts.next_element()?.ok_or_else(missing)?;
+            complete_models(&mut records, all, |models| &mut models.remembered)
+                .ok_or_else(missing)?;
             Arc::make_mut(&mut records.acme).renewing =
                 parts.next_element()?.ok_or_else(missing)?;
         }
@@ -201,6 +204,27 @@ impl<'de> Visitor<'de> for Parts {
             Arc::make_mut(&mut records.acme).retry_after =
                 parts.next_element()?.ok_or_else(missing)?;
         }
+        if has_managing(&records) {
+            records.managing = parts.next_element()?.ok_or_else(missing)?;
+            let all = parts.next_element()?.ok_or_else(missing)?;
+            complete_models(&mut records, all, |models| &mut models.forgotten)
+                .ok_or_else(missing)?;
+        }
         Ok(Image(records))
     }
+}
+
+/// Sets a field of each version's models from a later part. `None` if that has another length.
+fn complete_models<T>(
+    records: &mut Records,
+    all: Vec<T>,
+    field: impl Fn(&mut Models) -> &mut T,
+) -> Option<()> {
+    (all.len() == records.models.len()).then(|| {
+        let versions = std::mem::take(&mut records.models).into_iter().zip(all);
+        for ((id, mut models), value) in versions {
+            *field(Arc::make_mut(&mut models)) = value;
+            records.models.insert(id, models);
+        }
+    })
 }

@@ -37,6 +37,9 @@ pub struct KeySpec {
     /// It was revoked.
     #[serde(default, skip_serializing_if = "is_default")]
     pub revoked: bool,
+    /// It may not use the management routes of model servers.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub no_manage: bool,
 }
 
 /// A hash, in hexadecimal digits.
@@ -75,7 +78,24 @@ impl Catalog {
             may_mint: self.may_mint(key.id),
             allow: self.allowed(key.id).to_vec(),
             revoked: key.revoked,
+            no_manage: !self.key_may_manage(key.id),
         }
+    }
+
+    /// The commands that revoke a key. With `abort_at`, in milliseconds since 1970, they also abort its calls if the format allows.
+    pub fn revocation(&self, id: KeyId, abort_at: Option<u64>, actor: &str) -> Vec<Command> {
+        let revoke = Command::RevokeKey {
+            id,
+            actor: actor.to_owned(),
+        };
+        let abort = abort_at
+            .filter(|_| self.has_safe_defaults())
+            .map(|value| Command::Set {
+                setting: Setting::Aborted(id),
+                value,
+                actor: actor.to_owned(),
+            });
+        [revoke].into_iter().chain(abort).collect()
     }
 }
 
@@ -93,6 +113,7 @@ impl KeySpec {
             may_mint: false,
             allow: Vec::new(),
             revoked: false,
+            no_manage: false,
         }
     }
 
@@ -110,6 +131,7 @@ impl KeySpec {
             may_mint,
             allow,
             revoked,
+            no_manage,
         } = self.clone();
         let actor = || actor.to_owned();
         let key = Key {
@@ -147,6 +169,7 @@ impl KeySpec {
             ),
             ("may_mint", may_mint.then(|| set(Setting::MayMint(id)))),
             ("allow", allow),
+            ("manage", no_manage.then(|| set(Setting::NoManage(id)))),
             (
                 "",
                 revoked.then(|| Command::RevokeKey { id, actor: actor() }),
@@ -154,13 +177,14 @@ impl KeySpec {
         ])
     }
 
-    /// The key in a catalog file of the first setting in which two keys with the same hash differ.
+    /// The key in a catalog file of the first immutable setting in which two keys with the same hash differ.
     pub fn difference(&self, other: &Self) -> Option<&'static str> {
         let Self {
             id: _,
             sha256: _,
             created_unix: _,
             revoked: _,
+            no_manage: _,
             kind,
             subject,
             expires_unix,

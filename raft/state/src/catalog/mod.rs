@@ -147,6 +147,9 @@ struct Records {
     /// From `ISOLATION_FORMAT` on.
     #[serde(skip)]
     acme: Arc<acme::Acme>,
+    /// The trusts whose callers may manage model servers. From `SAFE_DEFAULTS_FORMAT` on.
+    #[serde(skip)]
+    managing: OrdSet<TrustedParty>,
 }
 
 /// The records by which requests without Pontoon's own headers are routed.
@@ -230,6 +233,9 @@ impl Machine for Catalog {
         effects: &mut Vec<Effect>,
     ) -> Reply {
         self.records.clock = self.records.clock.advanced_to(now);
+        if let Err(refused) = self.check_format(&command) {
+            return refused;
+        }
         let outcome = match command {
             Command::CreateTenant(tenant) => self.create_tenant(index, tenant),
             Command::CreateKey(key) => self.create_key(index, key),
@@ -378,6 +384,11 @@ impl Machine for Catalog {
                 change,
                 actor,
             } => self.change_policy(index, version, change, &actor),
+            Command::SetTrustManage {
+                party,
+                may_manage,
+                actor,
+            } => self.set_trust_manage(index, party, may_manage, &actor),
         };
         outcome.err().unwrap_or(Reply::Done)
     }
@@ -395,6 +406,7 @@ impl Machine for Catalog {
                     | Command::SetShare { .. }
                     | Command::SetTokenSecret { .. }
                     | Command::SetTrust { .. }
+                    | Command::SetTrustManage { .. }
                     | Command::SetTrustRules { .. }
             ),
         }

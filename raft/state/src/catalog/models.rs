@@ -8,7 +8,7 @@ use super::command::{Api, Reply};
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
 use crate::format::{MODELS_FORMAT, REMEMBERED_MODELS_FORMAT};
-use imbl::OrdMap;
+use imbl::{OrdMap, Vector};
 use pontoon_proto::id::{VersionId, WorkerId};
 use pontoon_proto::{MODEL_LIST_BYTES_MAX, MODEL_NAME_MAX, MODELS_MAX};
 use serde::{Deserialize, Serialize};
@@ -20,6 +20,9 @@ const VERSION_BYTES_MAX: usize = 4 << 20;
 
 /// How long the models of a departed worker are remembered, in seconds.
 const REMEMBERED_FOR: u64 = 7 * 86_400;
+
+/// The maximum number of forgotten names of one version. The oldest is dropped.
+const FORGOTTEN_MAX: usize = 1_000;
 
 /// An entry of a worker's `GET /v1/models`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,10 +44,13 @@ pub struct Models {
     /// From format 9 on, in a later part of the catalog's image.
     #[serde(skip)]
     pub(super) remembered: Remembered,
+    /// The base names of models that are no longer remembered, oldest first. From format 13 on, in a later part of the image.
+    #[serde(skip)]
+    pub(super) forgotten: Vector<String>,
 }
 
 /// The models that only departed workers have listed, by [`base_name`]. Each has the time of the departure, in seconds since 1970.
-pub(super) type Remembered = OrdMap<String, (Model, u64)>;
+type Remembered = OrdMap<String, (Model, u64)>;
 
 /// The reason why a version takes calls for a model, the strongest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -112,6 +118,11 @@ impl Models {
         self.remembered.values().map(|(model, _)| model)
     }
 
+    /// The names of models that were remembered, and have been forgotten or have expired since (C-MOD-8).
+    pub fn forgotten(&self) -> impl Iterator<Item = &str> {
+        self.forgotten.iter().map(String::as_str)
+    }
+
     /// The latest departure among the remembered models, in seconds since 1970.
     pub fn last_departure(&self) -> Option<u64> {
         self.remembered.values().map(|(_, since)| *since).max()
@@ -173,8 +184,9 @@ impl Models {
         others.map(|(_, list)| size(list)).sum::<usize>() + size(list) <= VERSION_BYTES_MAX
     }
 
-    /// Forgets the oldest remembered models until the version is within its size limit.
-    fn trim(&mut self) {
+    /// Forgets the oldest remembered models until the version is within its size limit, and returns their names.
+    fn trim(&mut self) -> Vec<String> {
+        let mut dropped = Vec::new();
         let listed: usize = self.by_worker.values().map(size).sum();
         let mut room = VERSION_BYTES_MAX.saturating_sub(listed);
         let mut newest_first = Vec::from_iter(self.remembered.clone());
@@ -182,9 +194,13 @@ impl Models {
         for (name, (model, _)) in newest_first {
             match room.checked_sub(model.entry.len()) {
                 Some(left) => room = left,
-                None => drop(self.remembered.remove(&name)),
+                None => {
+                    self.remembered.remove(&name);
+                    dropped.push(name);
+                }
             }
         }
+        dropped
     }
 }
 
@@ -261,9 +277,12 @@ impl Catalog {
         for model in list.iter().flat_map(|list| list.iter()) {
             models.remembered.remove(base_name(&model.id));
         }
+        if let Some(list) = &list {
+            models.forgotten.retain(|name| find(list, name).is_none());
+        }
         models.by_worker.insert(worker, list);
-        models.trim();
-        self.records.models.insert(version, Arc::new(models));
+        let dropped = models.trim();
+        self.store_models(version, models, dropped);
         Ok(())
     }
 
@@ -282,11 +301,10 @@ impl Catalog {
                     .insert(base_name(&model.id).to_owned(), (model.clone(), unix));
             }
         }
-        let remembered = models.remembered.into_iter();
-        models.remembered = remembered
-            .filter(|(_, (_, since))| !is_expired(*since, unix))
-            .collect();
-        self.records.models.insert(version, Arc::new(models));
+        let remembered = models.remembered.iter();
+        let expired = remembered.filter(|(_, (_, since))| is_expired(*since, unix));
+        let expired = Vec::from_iter(expired.map(|(name, _)| name.clone()));
+        self.store_models(version, models, expired);
         Ok(())
     }
 
@@ -297,28 +315,45 @@ impl Catalog {
         name: &str,
         actor: &str,
     ) -> Outcome {
-        let mut models = self.models_to_change(version)?;
+        let models = self.models_to_change(version)?;
         valid::filled("the name of a model", name)?;
         let why = match models.claim(name) {
             Some(Claim::Declared) => "the version declares it: create a version without it",
             Some(Claim::Listed) => {
                 "a worker lists it: remove it there, or stop that worker and retry once it is lost"
             }
-            Some(Claim::Possible) | None => return Ok(()),
+            // An import restores a forgotten name.
+            Some(Claim::Possible) | None => {
+                self.store_models(version, models, vec![base_name(name).to_owned()]);
+                return Ok(());
+            }
             Some(Claim::Remembered) => {
-                models.remembered.remove(base_name(name));
                 self.log(
                     index,
                     actor,
                     format!("forget model {name:?} of version {version}"),
                 );
-                self.records.models.insert(version, Arc::new(models));
+                self.store_models(version, models, vec![base_name(name).to_owned()]);
                 return Ok(());
             }
         };
         Err(Reply::Refused(format!(
             "model {name:?} can't be forgotten, because {why}"
         )))
+    }
+
+    /// Stores a version's models, without the remembered ones that have these names.
+    fn store_models(&mut self, version: VersionId, mut models: Models, forgotten: Vec<String>) {
+        for name in forgotten {
+            models.remembered.remove(&name);
+            if self.has_safe_defaults() && !models.forgotten.contains(&name) {
+                models.forgotten.push_back(name);
+            }
+        }
+        models.forgotten = models
+            .forgotten
+            .skip(models.forgotten.len().saturating_sub(FORGOTTEN_MAX));
+        self.records.models.insert(version, Arc::new(models));
     }
 
     fn models_to_change(&self, version: VersionId) -> Result<Models, Reply> {

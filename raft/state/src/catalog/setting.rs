@@ -48,6 +48,13 @@ pub enum Setting {
     NoEjection(VersionId),
     /// 1 more than the milliseconds that a call may wait while the workers of its version are busy. Needs format 9.
     Queue(VersionId),
+    /// 1: although the version is private, a session's name belongs to the tenant, and not to each owner. This and the following
+    /// settings need format 13.
+    SharedNames(VersionId),
+    /// 1: this client key may use only the inference routes of versions with the API `openai`.
+    NoManage(KeyId),
+    /// The time at which a revoked key's calls were aborted, in milliseconds since 1970.
+    Aborted(KeyId),
 }
 
 impl Catalog {
@@ -61,8 +68,12 @@ impl Catalog {
             | Setting::PerUser(version)
             | Setting::Retry(version)
             | Setting::NoEjection(version)
-            | Setting::Queue(version) => self.version(version).is_some(),
-            Setting::OneSession(key) | Setting::MayMint(key) => self.key(key).is_some(),
+            | Setting::Queue(version)
+            | Setting::SharedNames(version) => self.version(version).is_some(),
+            Setting::OneSession(key)
+            | Setting::MayMint(key)
+            | Setting::NoManage(key)
+            | Setting::Aborted(key) => self.key(key).is_some(),
             Setting::Suspended(tenant) => self.tenant(tenant).is_some(),
             Setting::Generation(_) | Setting::Skipped(_) => true,
         }
@@ -170,6 +181,26 @@ impl Catalog {
                     None => format!("remove the queue timeout of version {version}"),
                 }
             }
+            Setting::SharedNames(version) => {
+                ensure(value == 1 && self.private(version), || {
+                    "shared names apply only to private versions".to_owned()
+                })?;
+                format!("keep one set of session names for version {version}")
+            }
+            Setting::NoManage(key) => {
+                self.client_key_exists(key)?;
+                ensure(value <= 1, || "manage is 0 or 1".to_owned())?;
+                let verb = if value == 1 { "forbid" } else { "allow" };
+                format!("{verb} key {key} to manage model servers")
+            }
+            Setting::Aborted(key) => {
+                let is_revoked = self.key(key).is_some_and(|key| key.revoked);
+                ensure(is_revoked && value > 0, || {
+                    format!("key {key} is not revoked")
+                })?;
+                value = self.aborted_at(key).unwrap_or(value);
+                format!("abort the calls of key {key}")
+            }
             Setting::Generation(_) | Setting::Skipped(_) => {
                 return Err(Reply::Refused("only a recovery sets this".to_owned()));
             }
@@ -230,6 +261,21 @@ impl Catalog {
     /// Whether only their owners may resume or end the sessions of a version.
     pub fn private(&self, version: VersionId) -> bool {
         self.setting(Setting::Private(version)) == 1
+    }
+
+    /// Whether each owner has session names of its own in a version.
+    pub fn has_private_names(&self, version: VersionId) -> bool {
+        self.private(version) && self.setting(Setting::SharedNames(version)) == 0
+    }
+
+    /// Whether a client key may use the management routes of its tenant's model servers.
+    pub fn key_may_manage(&self, key: KeyId) -> bool {
+        self.setting(Setting::NoManage(key)) == 0
+    }
+
+    /// The time at which a key was revoked with its calls, in milliseconds since 1970.
+    pub fn aborted_at(&self, key: KeyId) -> Option<u64> {
+        Some(self.setting(Setting::Aborted(key))).filter(|unix_ms| *unix_ms > 0)
     }
 
     /// Whether new sessions and calls of a version go to its busiest worker with a free slot.

@@ -2,11 +2,11 @@
 //! and the autopilot switch.
 
 use super::audit::CLUSTER;
-use super::command::{Incarnation, RECORD_MAX, Reply};
+use super::command::{Command, Incarnation, Pin, RECORD_MAX, Reply, Setting};
 use super::{Catalog, Outcome};
 use crate::format::{ACCESS_FORMAT, RECORDS_FORMAT};
 use crate::member::TimingProfile;
-use pontoon_proto::format::{FORMAT, MIN_SERVED_FORMAT};
+use pontoon_proto::format::{FORMAT, MIN_SERVED_FORMAT, SAFE_DEFAULTS_FORMAT};
 use serde::{Deserialize, Serialize};
 
 /// The settings of a cluster.
@@ -61,6 +61,43 @@ impl Catalog {
         self.in_format(ACCESS_FORMAT, "an incarnation needs")?;
         self.records.incarnation.get_or_insert(incarnation);
         Ok(())
+    }
+
+    /// Rejects a command that the last release can't decode, unless the format has risen. It must not enter the log.
+    ///
+    /// # Errors
+    ///
+    /// The reply that rejects it.
+    pub fn check_format(&self, command: &Command) -> Result<(), Reply> {
+        let what = match command {
+            Command::All(commands) => {
+                return commands.iter().try_for_each(|one| self.check_format(one));
+            }
+            Command::By { command, .. } => return self.check_format(command),
+            Command::CreateVersion(version) if version.policy.pin == Pin::Strict => {
+                "a strict pin needs"
+            }
+            Command::Set {
+                setting: Setting::SharedNames(_),
+                ..
+            } => "private sessions with shared names need",
+            Command::Set {
+                setting: Setting::NoManage(_),
+                ..
+            }
+            | Command::SetTrustManage { .. } => "the setting `manage` needs",
+            Command::Set {
+                setting: Setting::Aborted(_),
+                ..
+            } => "aborting a key's calls needs",
+            _ => return Ok(()),
+        };
+        self.in_format(SAFE_DEFAULTS_FORMAT, what)
+    }
+
+    /// Whether the settings of [`SAFE_DEFAULTS_FORMAT`] can be stored.
+    pub fn has_safe_defaults(&self) -> bool {
+        self.format() >= SAFE_DEFAULTS_FORMAT
     }
 
     /// Rejects a command if the entry format is below `needed`. `what` starts the error message, as in "limits need".

@@ -48,6 +48,7 @@ impl Catalog {
                 );
                 self.records.parties.remove(&party);
                 self.records.trust_rules.remove(&party);
+                self.records.managing.remove(&party);
             }
             return Ok(());
         }
@@ -104,6 +105,38 @@ impl Catalog {
             self.records.trust_rules.insert(party, Arc::new(rules))
         };
         Ok(())
+    }
+
+    pub(super) fn set_trust_manage(
+        &mut self,
+        index: u64,
+        party: TrustedParty,
+        may_manage: bool,
+        actor: &str,
+    ) -> Outcome {
+        if self.tenant_trusting(&party).is_none() {
+            return Err(Reply::NotFound(format!("no tenant trusts {party}")));
+        }
+        if self.trust_may_manage(&party) == may_manage {
+            return Ok(());
+        }
+        let verb = if may_manage { "allow" } else { "forbid" };
+        self.log(
+            index,
+            actor,
+            format!("{verb} {party} to manage model servers"),
+        );
+        if may_manage {
+            self.records.managing.insert(party);
+        } else {
+            self.records.managing.remove(&party);
+        }
+        Ok(())
+    }
+
+    /// Whether a trust's callers may use the management routes of model servers. All may until that can be stored.
+    pub fn trust_may_manage(&self, party: &TrustedParty) -> bool {
+        !self.has_safe_defaults() || self.records.managing.contains(party)
     }
 
     /// The rules of a trust; the default if it has none.

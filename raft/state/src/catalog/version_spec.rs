@@ -66,6 +66,9 @@ pub struct VersionSpec {
     /// How long a call may wait while its workers are busy, in milliseconds; `None` for the policy's `wait_ms`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub queue_ms: Option<u64>,
+    /// With `private`: a session's name belongs to the tenant, so another owner can't use it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub shared_names: bool,
 }
 
 /// New values for the mutable settings of a [`VersionSpec`]. `None` keeps a value, so concurrent changes of different settings
@@ -153,6 +156,7 @@ impl Catalog {
             no_ejection: !self.ejects(id),
             models: self.models(id).map(|models| models.only().to_vec()),
             queue_ms: self.queue_ms(id),
+            shared_names: self.setting(Setting::SharedNames(id)) == 1,
         }
     }
 
@@ -173,6 +177,7 @@ impl Catalog {
             Setting::Retry,
             Setting::NoEjection,
             Setting::Queue,
+            Setting::SharedNames,
         ] {
             self.put_setting(setting(id), 0);
         }
@@ -201,6 +206,7 @@ impl VersionSpec {
             no_ejection: false,
             models: None,
             queue_ms: None,
+            shared_names: false,
         }
     }
 
@@ -255,8 +261,8 @@ impl VersionSpec {
             affinity,
             actor: actor(),
         };
-        let private = || Command::Set {
-            setting: Setting::Private(version),
+        let set = |setting| Command::Set {
+            setting,
             value: 1,
             actor: actor(),
         };
@@ -273,7 +279,12 @@ impl VersionSpec {
         present([
             ("", Some(Command::CreateVersion(self.record(actor())))),
             ("", self.affinity.clone().map(stateless)),
-            ("", self.private.then(private)),
+            ("", self.private.then(|| set(Setting::Private(version)))),
+            (
+                "shared",
+                self.shared_names
+                    .then(|| set(Setting::SharedNames(version))),
+            ),
             ("", self.interface.clone().map(interface)),
             ("models", self.models.clone().map(models)),
         ])
@@ -331,7 +342,10 @@ impl VersionSpec {
             ),
             ("session_key", ours.session_key != theirs.session_key),
             ("pin", self.policy.pin != other.policy.pin),
-            ("private", self.private != other.private),
+            (
+                "private",
+                (self.private, self.shared_names) != (other.private, other.shared_names),
+            ),
             (
                 "forward_credentials",
                 self.policy.forward_credentials != other.policy.forward_credentials,

@@ -7,10 +7,13 @@ use crate::admin::apply::file::{self, File};
 use crate::admin::apply::table::Place;
 use crate::admin::trust;
 use crate::admin::write::check_subject;
+use pontoon_ctl::defaults;
 use pontoon_net::external::ExternalServer;
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
 use pontoon_raft::catalog::KeySpec;
-use pontoon_raft::catalog::command::{Command, KeyKind, Restrictions, SigningKeys, TrustedParty};
+use pontoon_raft::catalog::command::{
+    Command, KeyKind, Restrictions, Setting, SigningKeys, TrustedParty,
+};
 
 impl Planner<'_> {
     pub(super) fn keys_and_trusts(
@@ -86,12 +89,16 @@ impl Planner<'_> {
             }
             return match self.catalog.key_spec(&known).difference(&spec) {
                 Some(name) => Err(place.error(name, format!("key {} has this hash with another scope or other settings, and keys can't be changed: generate a new key", known.id))),
+                None if place.has("manage") && spec.no_manage == self.catalog.key_may_manage(known.id) => {
+                    self.set(place, "manage", Setting::NoManage(known.id), spec.no_manage.into())
+                }
                 None => Ok(()),
             };
         }
         if matches!(spec.kind, KeyKind::Client { .. }) {
             check_subject(&spec.subject)
                 .map_err(|status| place.error("subject", status.message()))?;
+            spec.no_manage |= !place.has("manage") && self.can_store_default(defaults::KEY_MANAGES);
         }
         spec.id = KeyId(free_id(&["key", &String::from(spec.sha256)], |id| {
             self.catalog.key(KeyId(id)).is_some()
@@ -135,6 +142,13 @@ impl Planner<'_> {
             claims: wanted.claims.clone(),
             functions,
         };
+        trust::check_strangers(&self.catalog, &party, &restrictions).map_err(|problem| {
+            place.error("subjects", format!("{problem}: add `subjects` or `claims`, or admit all of them with `subjects = [\"*\"]`"))
+        })?;
+        let is_new = self.catalog.tenant_trusting(&party).is_none();
+        let manage = request.manage.or_else(|| {
+            (is_new && self.can_store_default(defaults::TRUST_MANAGES)).then_some(false)
+        });
         self.run_command(
             place,
             "",
@@ -145,6 +159,11 @@ impl Planner<'_> {
                 actor: self.actor(),
             },
         )?;
+        if let Some(command) = manage
+            .and_then(|manage| trust::manage_command(&self.catalog, &party, manage, self.actor()))
+        {
+            self.run_command(place, "manage", command)?;
+        }
         let keys = Some(keys.unwrap_or(SigningKeys::Discovery));
         self.run_command(
             place,

@@ -5,7 +5,9 @@ use super::{Outcome, Planner, free_id};
 use crate::admin::apply::fields::{self, Record};
 use crate::admin::apply::file;
 use crate::admin::apply::table::Place;
+use crate::admin::apply::version::{keep_omitted, with_safe_defaults};
 use crate::admin::read::names;
+use pontoon_ctl::defaults;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use pontoon_raft::catalog::command::{Command, Entity, Function};
 use pontoon_raft::catalog::{SpecError, VersionSpec};
@@ -261,15 +263,24 @@ impl Planner<'_> {
                 "this version belongs to another function, which can't be changed",
             ));
         }
-        let spec = VersionSpec {
+        let mut spec = VersionSpec {
             id,
             function,
             ..version.spec.clone()
         };
+        match &present {
+            Some(present) => keep_omitted(&mut spec, present, place),
+            None => {
+                let safe = with_safe_defaults(&spec, place);
+                if safe != spec && self.can_store_default(defaults::VERSION_IS_SHARED) {
+                    spec = safe;
+                }
+            }
+        }
         let commands = spec.commands(present.as_ref(), &self.catalog, &self.actor());
         let commands = commands.map_err(|error| match error {
             SpecError::Immutable(key) => place.error(
-                key,
+                if key == "private" && place.has("shared") { "shared" } else { key },
                 "differs from the existing version, and can't be changed: add a version with another name",
             ),
             SpecError::UnknownRegions(unknown) => {

@@ -14,7 +14,7 @@ use super::table::{self, Error, Place};
 use super::values::Fields;
 use crate::admin::steps::Steps;
 use crate::admin::trust;
-use pontoon_ctl::derived_id;
+use pontoon_ctl::{defaults, derived_id};
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::TenantId;
 use pontoon_raft::catalog::Catalog;
@@ -29,6 +29,8 @@ use uuid::Uuid;
 pub(super) struct Options {
     pub(super) actor: String,
     pub(super) prune: bool,
+    /// The current time in milliseconds since 1970, if the calls of pruned keys are aborted.
+    pub(super) abort_at: Option<u64>,
     /// Whether identity providers may use plaintext beyond loopback.
     pub(super) clear_text: bool,
     /// The workers and sessions of all regions.
@@ -60,6 +62,7 @@ pub(super) fn plan(
         listed: BTreeSet::new(),
         compared: Vec::new(),
         errors: Vec::new(),
+        unsafe_defaults: BTreeSet::new(),
     };
     let unlisted = planner.run(&file);
     if !planner.errors.is_empty() {
@@ -84,6 +87,12 @@ pub(super) fn plan(
                 cure: cure(),
                 ..warning
             })
+            .chain(planner.unsafe_defaults.iter().map(|what| pb::Warning {
+                kind: pontoon_ctl::findings::Kind::Setting.into(),
+                what: (*what).to_owned(),
+                cure: defaults::RAISE_FORMAT.to_owned(),
+                ..Default::default()
+            }))
             .collect(),
         steps: planner.steps.into_entries(),
         changes,
@@ -107,6 +116,8 @@ struct Planner<'a> {
     /// The records that may have changed, in the order of the diff.
     compared: Vec<Record>,
     errors: Vec<Error>,
+    /// The consequences of the defaults that the catalog's format can't store.
+    unsafe_defaults: BTreeSet<&'static str>,
 }
 
 impl Planner<'_> {
@@ -183,6 +194,14 @@ impl Planner<'_> {
         } else {
             Err(place.error(key, format!("the file has this {kind} twice: remove one")))
         }
+    }
+
+    /// Whether a safe default can be stored. If not, the plan warns of the `consequence`.
+    fn can_store_default(&mut self, consequence: &'static str) -> bool {
+        let can_store = self.catalog.has_safe_defaults();
+        self.unsafe_defaults
+            .extend((!can_store).then_some(consequence));
+        can_store
     }
 
     fn actor(&self) -> String {

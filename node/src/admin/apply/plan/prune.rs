@@ -6,6 +6,7 @@ use crate::admin::apply::fields::Record;
 use crate::admin::apply::file;
 use crate::admin::apply::table::Place;
 use crate::admin::trust;
+use pontoon_ctl::defaults;
 use pontoon_proto::id::{TenantId, VersionId};
 use pontoon_raft::catalog::command::{Command, Entity, KeyKind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,7 +81,12 @@ impl Planner<'_> {
         let actor = self.actor();
         let entity = match record.clone() {
             Record::Key(id) => {
-                return self.run_command(place, "", Command::RevokeKey { id, actor });
+                let abort_at = self
+                    .options
+                    .abort_at
+                    .filter(|_| self.can_store_default(defaults::CALLS_CONTINUE));
+                let mut commands = self.catalog.revocation(id, abort_at, &actor).into_iter();
+                return commands.try_for_each(|command| self.run_command(place, "", command));
             }
             Record::Trust(tenant, party) => {
                 return self.run_command(

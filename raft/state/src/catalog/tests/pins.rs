@@ -350,6 +350,11 @@ fn commands() -> Vec<Command> {
             model: "a".to_owned(),
             actor: actor(),
         },
+        Command::SetTrustManage {
+            party: issuer(),
+            may_manage: true,
+            actor: actor(),
+        },
     ]
 }
 
@@ -420,6 +425,7 @@ fn state() -> Catalog {
                 | Command::Acme { .. }
                 | Command::RetireModels { .. }
                 | Command::ForgetModel { .. }
+                | Command::SetTrustManage { .. }
         );
         !removes && !needs_access_format(command)
     });
@@ -672,6 +678,30 @@ pub(super) fn state_with_models() -> Catalog {
     state
 }
 
+/// Adds the parts of format 13 to `state_with_models`.
+fn state_with_managing_trust() -> Catalog {
+    let mut state = state_with_models();
+    let (version, models) = state.versions_with_models().next().unwrap();
+    let model = models.remembered().next().unwrap().id.clone();
+    let manage = Command::SetTrustManage {
+        party: issuer(),
+        may_manage: true,
+        actor: actor(),
+    };
+    let forget = Command::ForgetModel {
+        version,
+        model,
+        actor: actor(),
+    };
+    state.write_format(899, pontoon_proto::format::SAFE_DEFAULTS_FORMAT);
+    for (command, index) in [manage, forget].into_iter().zip(900..) {
+        let reply = state.apply(index, Clock(index * 100), command, &mut Vec::new());
+        assert_eq!(reply, Reply::Done, "{index}");
+    }
+    assert_eq!(state.models(version).unwrap().forgotten().count(), 1);
+    state
+}
+
 #[test]
 fn catalog_encoding_matches_the_golden_files() {
     let mut golden = GOLDEN.of("catalog-");
@@ -693,6 +723,7 @@ fn catalog_encoding_matches_the_golden_files() {
         ("state-access", state_with_access()),
         ("state-epoch", state_with_epoch()),
         ("state-models", state_with_models()),
+        ("state-managing", state_with_managing_trust()),
     ] {
         let mut bytes = Vec::new();
         codec::write_state(&state, &mut bytes).unwrap();
@@ -710,7 +741,7 @@ fn variant_order_is_stable() {
     assert_variant_order(&kinds());
     assert_variant_order(&[Role::Viewer, Role::Operator, Role::Admin]);
     assert_variant_order(&[VersionState::Active, VersionState::Inactive]);
-    assert_variant_order(&[Pin::Connection, Pin::Never]);
+    assert_variant_order(&[Pin::Connection, Pin::Never, Pin::Strict]);
     assert_variant_order(&[Survive::Region, Survive::Zone]);
     assert_variant_order(&[TimingProfile::Lan, TimingProfile::Wan, TimingProfile::Far]);
     assert_variant_order(&[
@@ -736,6 +767,9 @@ fn variant_order_is_stable() {
         Setting::Retry(VersionId(id(1))),
         Setting::NoEjection(VersionId(id(1))),
         Setting::Queue(VersionId(id(1))),
+        Setting::SharedNames(VersionId(id(1))),
+        Setting::NoManage(KeyId(id(1))),
+        Setting::Aborted(KeyId(id(1))),
     ]);
     assert_variant_order(&[
         SessionKey::Query("a".into()),

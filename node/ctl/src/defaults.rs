@@ -1,0 +1,54 @@
+//! Finds out whether the cluster can store the safe defaults of new records, and words the consequences if it can't (O-UPG-6).
+
+use super::args::ApiArgs;
+use super::client::Client;
+use super::exit::CommandError;
+use super::reply::{into_reply, note};
+use pontoon_net::clock;
+use pontoon_proto::admin::GetClusterRequest;
+use pontoon_proto::format::SAFE_DEFAULTS_FORMAT;
+use std::time::Duration;
+
+/// The consequence for a version with sessions.
+pub const VERSION_IS_SHARED: &str =
+    "new versions default to shared sessions and `--pin connection`, as in 0.8.0";
+
+/// The consequence for a client key.
+pub const KEY_MANAGES: &str =
+    "new client keys can manage the servers of `--api openai` versions, as in 0.8.0";
+
+/// The consequence for a trust.
+pub const TRUST_MANAGES: &str =
+    "all trusts can manage the servers of `--api openai` versions, as in 0.8.0";
+
+/// The consequence for a revocation.
+pub const CALLS_CONTINUE: &str =
+    "a revoked key's calls continue, and its workers keep their sessions, as in 0.8.0";
+
+/// The cause of those consequences, and their remedy.
+pub const RAISE_FORMAT: &str = "the cluster's stored format is below 13; to raise it, upgrade all nodes and remove cluster.max_format";
+
+/// How long a command waits for a format that all nodes support.
+const RISE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Whether the cluster has the format for a safe default. If not, this prints the `consequence`.
+pub(super) async fn can_store(
+    api: &ApiArgs,
+    client: &mut Client,
+    consequence: &str,
+) -> Result<bool, CommandError> {
+    let needed = u32::from(SAFE_DEFAULTS_FORMAT);
+    let began = clock::now();
+    loop {
+        let cluster = into_reply(api, client.get_cluster(GetClusterRequest {}).await)?;
+        if cluster.format >= needed {
+            return Ok(true);
+        }
+        if cluster.format_supported < needed || began.elapsed() >= RISE_TIMEOUT {
+            note(&format!("warning: {consequence}: {RAISE_FORMAT}"));
+            return Ok(false);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
