@@ -74,6 +74,11 @@ pub struct Context<J: SessionService> {
 }
 
 impl<J: SessionService> Context<J> {
+    /// Whether the node is far enough from its limit of connections to keep idle ones for their strict pins.
+    pub(crate) fn has_spare_connections(&self) -> bool {
+        (self.counters.connections.get() as usize) < self.limits.connections_max / 4 * 3
+    }
+
     /// Whether clients should use another node: this one's replicas are stale, or its certificate has expired.
     pub(super) fn is_unhealthy(&self) -> bool {
         self.catalog.stale().is_some() || self.tls.as_ref().is_some_and(Tls::has_expired)

@@ -318,7 +318,9 @@ impl<'a, J: SessionService> Driver<'a, J> {
         let limits = &self.cx.limits;
         let mut until = idle_since + limits.idle;
         if limits.keeps_pinned && now >= until {
-            until = self.connection.pinned_until();
+            until = self
+                .connection
+                .pinned_until(self.cx.has_spare_connections());
         }
         (now < until).then_some(until)
     }
@@ -383,7 +385,7 @@ impl<'a, J: SessionService> Driver<'a, J> {
             return Ok(());
         }
         let limits = &self.cx.limits;
-        let has_session = self.connection.has_session(limits.keeps_pinned);
+        let has_session = self.connection.has_session(self.cx);
         let check = self
             .pings
             .check(now, self.alarm.heard(), has_session, limits);

@@ -14,14 +14,13 @@ use pontoon_proto::id::{FunctionId, RequestId, TenantId, VersionId};
 use pontoon_raft::directory::command::Owner;
 use std::collections::BTreeMap;
 
-/// The maximum number of pins per connection. If a client multiplexes more functions and subjects, each call for the rest opens
-/// its own session. At about 200 B per pin, a connection uses up to 200 KiB.
-pub(crate) const PINS_MAX: usize = 1024;
+/// The maximum number of pins per connection. At about 200 B per pin, a connection uses up to 200 KiB.
+const PINS_MAX: usize = 1024;
 
 /// The fields that must be equal for two calls of one connection to share a session.
 ///
-/// The key includes the principal, so that two users on one HTTP/2 connection never share a session by accident. It excludes
-/// the token, so that a refreshed token keeps its session.
+/// The key includes the owner, so that two users on one connection never share a session by accident. It excludes the token, so
+/// that a refreshed token keeps its session.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key {
     /// The function called.
@@ -30,10 +29,12 @@ pub(crate) struct Key {
     pub version: Option<VersionId>,
     /// The account.
     pub tenant: TenantId,
-    /// The subject of the caller's credential.
-    pub subject: String,
-    /// Set if the session may be private: equal subjects can belong to different owners.
-    pub owner: Option<(Owner, SessionScope)>,
+    /// The user of the caller's credential.
+    pub owner: Owner,
+    /// The sessions that the credential may use.
+    pub reach: SessionScope,
+    /// A hash of the headers in which a proxy names its client. They need no trust, because they only separate.
+    pub forwarded_for: u64,
 }
 
 /// The session or open that the calls with one key share.
@@ -45,17 +46,39 @@ pub(crate) enum Pin<O> {
     Session(RequestId),
 }
 
+/// A pin, and how its calls have used it.
+#[derive(Debug)]
+pub(crate) struct Entry<O> {
+    pub pin: Pin<O>,
+    /// The last call with its key had the session's id or cookie, so the client doesn't rely on the pin.
+    pub is_identified: bool,
+    /// The session's version has `--pin strict`.
+    is_strict: bool,
+    has_grpc_calls: bool,
+    /// The value of [`Pins::uses`] at its last use.
+    used: u64,
+}
+
+impl<O> Entry<O> {
+    /// Whether a gRPC client relies on it, and must learn of its session's end (C-PIN-3b).
+    pub(crate) fn is_strict_for_grpc(&self) -> bool {
+        self.is_strict && self.has_grpc_calls
+    }
+}
+
 /// The pins of one connection.
 #[derive(Debug)]
 pub(crate) struct Pins<O> {
-    /// Keys are boxed, because most connections have one pin, and a `BTreeMap` allocates space for at least eleven.
-    by_key: BTreeMap<Box<Key>, Pin<O>>,
+    /// Boxed, because most connections have one pin, and a `BTreeMap` allocates space for at least eleven.
+    by_key: BTreeMap<Box<Key>, Box<Entry<O>>>,
+    uses: u64,
 }
 
 impl<O> Default for Pins<O> {
     fn default() -> Self {
         Self {
             by_key: BTreeMap::new(),
+            uses: 0,
         }
     }
 }
@@ -63,48 +86,93 @@ impl<O> Default for Pins<O> {
 impl<O> Pins<O> {
     /// The current pin for a key.
     pub(crate) fn get(&self, key: &Key) -> Option<&Pin<O>> {
-        self.by_key.get(key)
+        self.by_key.get(key).map(|entry| &entry.pin)
     }
 
     /// Whether any key is pinned to this session.
     pub(crate) fn has(&self, session: RequestId) -> bool {
-        let mut pins = self.by_key.values();
-        pins.any(|pin| matches!(pin, Pin::Session(pinned) if *pinned == session))
+        self.entries().any(|entry| entry.pin.is(session))
     }
 
     /// All pins.
-    pub(crate) fn pinned(&self) -> impl Iterator<Item = &Pin<O>> {
-        self.by_key.values()
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry<O>> {
+        self.by_key.values().map(Box::as_ref)
     }
 
-    /// Pins a new open. Returns false if the connection is at its limit of pins.
-    pub(crate) fn starts(&mut self, key: Key, open: O) -> bool {
-        let room = self.by_key.len() < PINS_MAX || self.by_key.contains_key(&key);
-        if room {
-            self.by_key.insert(Box::new(key), Pin::Opening(open));
+    /// Pins a new open. A full table drops the least recently used pin that `is_idle`. Without one, the open is not pinned.
+    pub(crate) fn starts(&mut self, key: Key, open: O, is_idle: impl Fn(&Pin<O>) -> bool) {
+        if self.by_key.len() >= PINS_MAX && !self.by_key.contains_key(&key) {
+            let idle = self.by_key.iter().filter(|(_, entry)| is_idle(&entry.pin));
+            let Some((oldest, _)) = idle.min_by_key(|(_, entry)| entry.used) else {
+                return;
+            };
+            self.by_key.remove(&oldest.clone());
         }
-        room
+        let entry = Entry {
+            pin: Pin::Opening(open),
+            is_identified: false,
+            is_strict: false,
+            has_grpc_calls: false,
+            used: self.uses,
+        };
+        self.by_key.insert(Box::new(key), Box::new(entry));
     }
 
     /// Replaces the open with its session. Does nothing if the open was unpinned meanwhile.
-    pub(crate) fn opened(&mut self, key: &Key, session: RequestId) {
-        if let Some(pin @ Pin::Opening(_)) = self.by_key.get_mut(key) {
-            *pin = Pin::Session(session);
+    pub(crate) fn opened(&mut self, key: &Key, session: RequestId, is_strict: bool, is_grpc: bool) {
+        if let Some(entry) = self
+            .by_key
+            .get_mut(key)
+            .filter(|entry| matches!(entry.pin, Pin::Opening(_)))
+        {
+            entry.pin = Pin::Session(session);
+            entry.is_strict = is_strict;
+            entry.has_grpc_calls = is_grpc;
         }
+    }
+
+    /// Records a call with this key that runs in `session`, which it has named if it `is_identified`.
+    pub(crate) fn used(
+        &mut self,
+        key: &Key,
+        session: RequestId,
+        is_identified: bool,
+        is_grpc: bool,
+    ) {
+        self.uses += 1;
+        if let Some(entry) = self.by_key.get_mut(key) {
+            let is_own = entry.pin.is(session);
+            entry.is_identified = is_own && is_identified;
+            entry.has_grpc_calls |= is_own && is_grpc;
+            entry.used = self.uses;
+        }
+    }
+
+    /// Whether a gRPC call without an id must fail if the session of this pin has ended.
+    pub(crate) fn reports_end(&self, key: &Key) -> bool {
+        self.by_key
+            .get(key)
+            .is_some_and(|entry| entry.is_strict && !entry.is_identified)
     }
 
     /// Unpins an open that has failed.
     pub(crate) fn failed(&mut self, key: &Key) {
-        if matches!(self.by_key.get(key), Some(Pin::Opening(_))) {
+        if matches!(self.get(key), Some(Pin::Opening(_))) {
             self.by_key.remove(key);
         }
     }
 
     /// Unpins a session that has ended, unless the key is already pinned to another session.
     pub(crate) fn ended(&mut self, key: &Key, session: RequestId) {
-        if matches!(self.by_key.get(key), Some(Pin::Session(pinned)) if *pinned == session) {
+        if self.get(key).is_some_and(|pin| pin.is(session)) {
             self.by_key.remove(key);
         }
+    }
+}
+
+impl<O> Pin<O> {
+    fn is(&self, session: RequestId) -> bool {
+        matches!(self, Self::Session(pinned) if *pinned == session)
     }
 }
 
@@ -118,8 +186,14 @@ mod tests {
             function: FunctionId::from_random([1; 16]),
             version: None,
             tenant: TenantId::from_random([2; 16]),
-            owner: None,
-            subject: subject.into(),
+            owner: Owner(
+                pontoon_proto::key::hash(subject)
+                    .first_chunk()
+                    .copied()
+                    .unwrap(),
+            ),
+            reach: SessionScope::Tenant,
+            forwarded_for: 0,
         }
     }
 
@@ -130,8 +204,8 @@ mod tests {
     #[test]
     fn c_pin_1_principal_function_and_version_as_sent_make_the_key() {
         let mut pins = Pins::default();
-        assert!(pins.starts(key("alice"), ()));
-        pins.opened(&key("alice"), session(1));
+        pins.starts(key("alice"), (), |_| true);
+        pins.opened(&key("alice"), session(1), false, false);
         assert_eq!(pins.get(&key("alice")), Some(&Pin::Session(session(1))));
         assert_eq!(pins.get(&key("bob")), None);
         let named = Key {
@@ -149,19 +223,19 @@ mod tests {
     #[test]
     fn c_pin_2_a_failed_open_is_not_cached() {
         let mut pins = Pins::default();
-        pins.starts(key("alice"), 7);
+        pins.starts(key("alice"), 7, |_| true);
         assert_eq!(pins.get(&key("alice")), Some(&Pin::Opening(7)));
         pins.failed(&key("alice"));
         assert_eq!(pins.get(&key("alice")), None);
-        pins.opened(&key("alice"), session(1));
+        pins.opened(&key("alice"), session(1), false, false);
         assert_eq!(pins.get(&key("alice")), None);
     }
 
     #[test]
     fn c_pin_3_only_the_session_that_ended_is_forgotten() {
         let mut pins = Pins::default();
-        pins.starts(key("alice"), ());
-        pins.opened(&key("alice"), session(2));
+        pins.starts(key("alice"), (), |_| true);
+        pins.opened(&key("alice"), session(2), false, false);
         pins.failed(&key("alice"));
         pins.ended(&key("alice"), session(1));
         assert_eq!(pins.get(&key("alice")), Some(&Pin::Session(session(2))));
@@ -169,13 +243,21 @@ mod tests {
         assert_eq!(pins.get(&key("alice")), None);
     }
 
+    /// Proves C-PIN-1c.
     #[test]
-    fn pin_limit_rejects_only_new_keys() {
+    fn c_pin_1_full_table_drops_the_least_recently_used_idle_pin() {
         let mut pins = Pins::default();
+        let name = |n: usize| key(&n.to_string());
         for n in 0..PINS_MAX {
-            assert!(pins.starts(key(&n.to_string()), ()));
+            pins.starts(name(n), n, |_| true);
+            pins.used(&name(n), session(1), false, false);
         }
-        assert!(!pins.starts(key("one too many"), ()));
-        assert!(pins.starts(key("0"), ()));
+        pins.used(&name(0), session(1), false, false);
+        pins.starts(key("without room"), 0, |_| false);
+        assert_eq!(pins.get(&key("without room")), None);
+        pins.starts(key("new"), 0, |pin| *pin != Pin::Opening(1));
+        let is_kept =
+            [key("new"), name(0), name(1), name(2), name(3)].map(|key| pins.get(&key).is_some());
+        assert_eq!(is_kept, [true, true, true, false, true]);
     }
 }

@@ -9,7 +9,7 @@
 //!   ended                   ignored if there is a live pin, or for a browser navigation;
 //!                           replaced if a link's cookie authenticates the call;
 //!                           otherwise the error "no existing session found"
-//! pin                       that session; ignored if it has ended
+//! pin                       that session; if it has ended, ignored, or one error for gRPC with `--pin strict`
 //! none                      a new session; concurrent calls with one key share the open
 //! ```
 
@@ -20,10 +20,10 @@ use crate::call::connection::{Connection, Failed, Joining, Pinned, SessionHold};
 use crate::call::context::Context;
 use crate::call::in_flight::Registration;
 use crate::call::select::admit;
-use crate::call::stop::CallError;
+use crate::call::stop::{CallError, Reason};
 use crate::session::pin::Key;
 use crate::session::{Relation, SessionHandle, SessionService, SpeculativeStream};
-use crate::tunnel::WorkerStream;
+use crate::tunnel::{CallKind, WorkerStream};
 use crate::upstream::Purpose;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
@@ -40,6 +40,12 @@ use tokio::time::timeout_at;
 /// The maximum number of attempts if a pinned session has ended, or a shared open or resume had an earlier deadline. Each
 /// attempt costs a whole open, so this only guards against an endless loop.
 pub(crate) const ATTEMPTS: u8 = 16;
+
+const PIN_ENDED: &str = "this connection's session has ended, and the next call gets a new one; a server without state should be \
+                         published with --stateless";
+
+const OTHER_OWNER: &str =
+    "the session is private to another user; a version with --shared lets users share sessions";
 
 /// The search for a call's session.
 pub(crate) struct Lookup<'a, J: SessionService> {
@@ -128,7 +134,7 @@ impl<J: SessionService> Lookup<'_, J> {
     /// `POST` opened or found.
     pub(crate) async fn absorb(&self, method: &Method) -> Result<Option<RequestId>, CallError> {
         match (method == Method::DELETE, self.request.name.is_some()) {
-            (true, true) => return Ok(self.release_by_name().await.map(|()| None)?),
+            (true, true) => return self.release_by_name().await.map(|()| None),
             (true, false) => return self.release().await.map(|()| None),
             (false, true) => return Ok(Some(self.absorb_by_name().await?)),
             (false, false) => {}
@@ -168,9 +174,17 @@ impl<J: SessionService> Lookup<'_, J> {
     pub(crate) async fn not_found(&self, ids: &[RequestId], clear_cookie: bool) -> CallError {
         let confirm = |&id| self.cx.sessions.confirm_end(id, &self.request);
         join_all(ids.iter().map(confirm)).await;
+        // The client has learned of the end, so its next call without an id may open a session.
+        self.connection
+            .with_pins(|pins| ids.iter().for_each(|id| pins.ended(&self.key, *id)));
+        let reason = if ids.iter().any(|id| self.is_of_another_owner(*id)) {
+            Reason::Logged(OTHER_OWNER)
+        } else {
+            Reason::None
+        };
         CallError {
             clear_cookie,
-            ..Fault::SessionNotFound.into()
+            ..CallError::because(Fault::SessionNotFound, reason)
         }
     }
 
@@ -266,6 +280,10 @@ impl<J: SessionService> Lookup<'_, J> {
         self.head.cookies.iter().any(is_foreign)
     }
 
+    pub(super) fn is_of_another_owner(&self, id: RequestId) -> bool {
+        self.request.private && self.relation(id) == Relation::Private
+    }
+
     pub(crate) fn relation(&self, id: RequestId) -> Relation {
         self.cx.sessions.relation(id, &self.request)
     }
@@ -285,9 +303,23 @@ impl<J: SessionService> Lookup<'_, J> {
             // Boxed, because most calls don't need its memory.
             pinned => return Box::pin(self.await_open(pinned)).await,
         };
-        self.connection.set_identified(id, false);
+        // Read first, so that all calls fail that have begun before the client could learn of the end.
+        let reports_end = self.is_grpc()
+            && self
+                .connection
+                .with_pins(|pins| pins.reports_end(&self.key));
         let found = self.join(id).await;
-        self.unpin_if_ended(id, found)
+        match self.unpin_if_ended(id, found) {
+            Ok(None) if reports_end => Err(CallError::because(
+                Fault::SessionNotFound,
+                Reason::Public(PIN_ENDED),
+            )),
+            found => found,
+        }
+    }
+
+    fn is_grpc(&self) -> bool {
+        self.request.kind == CallKind::Grpc
     }
 
     async fn await_open(&self, pinned: Pinned<J::Handle>) -> Search<J::Handle> {
@@ -322,7 +354,7 @@ impl<J: SessionService> Lookup<'_, J> {
         found: Result<Option<Located<J::Handle>>, Fault>,
     ) -> Search<J::Handle> {
         if let Ok(None) = found {
-            self.connection.unpin(&self.key, id);
+            self.connection.with_pins(|pins| pins.ended(&self.key, id));
         }
         found.map_err(|fault| CallError::of(id, fault))
     }
@@ -339,17 +371,22 @@ impl<J: SessionService> Lookup<'_, J> {
             let joined = cx.sessions.open(&request, speculative).await.map(Arc::new);
             if let Some((connection, key)) = pin {
                 // The function may also have a version that never pins.
-                let never_pins = |id| {
-                    request
+                let pinned = joined.as_ref().ok().map(|joined| {
+                    let version = request
                         .versions
                         .iter()
-                        .any(|one| one.id == id && one.policy.pin == Pin::Never)
-                };
-                let pinned = joined
-                    .as_ref()
-                    .ok()
-                    .filter(|joined| !never_pins(joined.version()));
-                connection.opened(&key, pinned.map(|joined| joined.id()));
+                        .find(|one| one.id == joined.version());
+                    (
+                        joined.id(),
+                        version.map_or(Pin::Connection, |one| one.policy.pin),
+                    )
+                });
+                connection.with_pins(|pins| match pinned {
+                    None | Some((_, Pin::Never)) => pins.failed(&key),
+                    Some((id, pin)) => {
+                        pins.opened(&key, id, pin == Pin::Strict, request.kind == CallKind::Grpc)
+                    }
+                });
             }
             joined.map_err(|fault| Failed::of(fault, &request))
         };
@@ -450,11 +487,7 @@ impl<J: SessionService> Lookup<'_, J> {
         id: RequestId,
         request: &CallRequest,
     ) -> Result<SessionHold<J::Handle>, Fault> {
-        // The session may be private although this replica doesn't know its version yet.
-        let key = &Key {
-            owner: Some((request.owner, request.reach)),
-            ..self.key.clone()
-        };
+        let key = &self.key;
         for _ in 0..ATTEMPTS {
             let resume = {
                 let cx = self.cx.clone();
@@ -506,9 +539,14 @@ impl<J: SessionService> Lookup<'_, J> {
         }
         let id = held.joined.id();
         self.registration.set_id(id);
-        if self.head.session == Wanted::Named(id) || self.head.cookies.contains(&id) {
+        let is_identified =
+            self.head.session == Wanted::Named(id) || self.head.cookies.contains(&id);
+        if is_identified {
             held.joined.mark_identified();
-            self.connection.set_identified(id, true);
+        }
+        if self.pins {
+            self.connection
+                .with_pins(|pins| pins.used(&self.key, id, is_identified, self.is_grpc()));
         }
         // The session may have waited in a queue.
         let deadline = request

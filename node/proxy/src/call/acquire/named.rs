@@ -1,10 +1,13 @@
 //! Finds, opens and ends named sessions, which a call selects by a name instead of an id (C-NAM).
 
 use super::locate::{ATTEMPTS, Located, Lookup};
-use crate::call::stop::CallError;
+use crate::call::stop::{CallError, Reason};
 use crate::session::SessionService;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::RequestId;
+
+const NAME_TAKEN: &str = "another user has a session with this name; a version with --shared lets users share it, and one with --private \
+                          gives each user their own";
 
 impl<J: SessionService> Lookup<'_, J> {
     /// Joins or opens the named session. Fails with `SessionNotFound` if it exists and the caller may not use it.
@@ -31,22 +34,26 @@ impl<J: SessionService> Lookup<'_, J> {
     }
 
     /// Finds or opens the named session for an absorbed call, which is not forwarded.
-    pub(crate) async fn absorb_by_name(&self) -> Result<RequestId, Fault> {
+    pub(crate) async fn absorb_by_name(&self) -> Result<RequestId, CallError> {
         let id = self.cx.sessions.absorb(&self.request).await?;
         self.check_access(id).map(|()| id)
     }
 
-    pub(crate) async fn release_by_name(&self) -> Result<(), Fault> {
+    pub(crate) async fn release_by_name(&self) -> Result<(), CallError> {
         let id = self.cx.sessions.named(&self.request).await?;
-        self.cx
-            .sessions
-            .release(id.ok_or(Fault::SessionNotFound)?, &self.request)
-            .await
+        let id = id.ok_or(Fault::SessionNotFound)?;
+        self.check_access(id)?;
+        Ok(self.cx.sessions.release(id, &self.request).await?)
     }
 
-    fn check_access(&self, id: RequestId) -> Result<(), Fault> {
-        if self.relation(id).is_denied() {
-            Err(Fault::SessionNotFound)
+    fn check_access(&self, id: RequestId) -> Result<(), CallError> {
+        if self.is_of_another_owner(id) {
+            Err(CallError::because(
+                Fault::SessionNotFound,
+                Reason::Public(NAME_TAKEN),
+            ))
+        } else if self.relation(id).is_denied() {
+            Err(Fault::SessionNotFound.into())
         } else {
             Ok(())
         }

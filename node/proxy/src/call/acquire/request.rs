@@ -3,9 +3,9 @@
 use super::locate::Lookup;
 use super::wanted;
 use crate::admission::{CallRequest, Eligible, WaitLimits};
-use crate::auth::identity::{Caller, SessionScope};
+use crate::auth::identity::Caller;
 use crate::call::Call;
-use crate::call::rewrite::request_head;
+use crate::call::rewrite::{forwarded, request_head};
 use crate::call::select::admit::{self, CallSettings};
 use crate::call::select::browser;
 use crate::session::SessionService;
@@ -59,7 +59,6 @@ pub(super) fn lookup<'a, J: SessionService>(
         name,
         ..for_slot(call, caller, terms, kind, began)
     };
-    let is_personal = request.private || request.reach != SessionScope::Tenant;
     Ok(Lookup {
         cx: call.cx,
         connection: call.connection,
@@ -69,8 +68,9 @@ pub(super) fn lookup<'a, J: SessionService>(
             function: request.function,
             version,
             tenant: request.tenant,
-            subject: caller.subject().to_owned(),
-            owner: is_personal.then_some((request.owner, request.reach)),
+            owner: request.owner,
+            reach: request.reach,
+            forwarded_for: forwarded::hash(&call.parts.headers),
         },
         pins: terms.pins && !head.absorb && kind != CallKind::Upgrade && !request.is_shared(),
         is_navigation: head.session == Wanted::Cookie && browser::is_navigation(call.parts),

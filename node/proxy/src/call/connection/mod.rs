@@ -43,11 +43,14 @@ use tokio::time::Instant;
 /// and cookies are sent again. At most 64 KiB per connection.
 const COOKIES_GIVEN_MAX: usize = 4096;
 
+/// How long a connection without calls stays open for a strict pin (C-LSN-4e).
+const STRICT_PIN_KEPT_FOR: Duration = Duration::from_secs(3_600);
+
 /// A session open or resume that several calls of a connection may share. It runs as long as any of them waits for it.
 pub(super) type Joining<M> = Shared<BoxFuture<'static, Result<Arc<M>, Failed>>>;
 
 /// A weak reference to a shared open or resume, which does not keep it running.
-type WeakJoining<M> = WeakShared<BoxFuture<'static, Result<Arc<M>, Failed>>>;
+pub(super) type WeakJoining<M> = WeakShared<BoxFuture<'static, Result<Arc<M>, Failed>>>;
 
 /// The error of a shared open or resume.
 #[derive(Clone, Copy, Debug)]
@@ -140,8 +143,6 @@ struct Membership<M> {
     /// The request that has joined it. Another caller on the same connection can't use the session by its id alone.
     request: CallRequest,
     suspension: Option<Suspension>,
-    /// Its client has sent the session's id or cookie, and has not relied on the pin since.
-    is_identified: bool,
     version: VersionId,
     calls: usize,
     idle: Duration,
@@ -225,12 +226,12 @@ impl<M: SessionHandle> Connection<M> {
     }
 
     /// Until when a pinned session keeps its slot without further calls. A client that loses the connection before is locked out by
-    /// its own session, because it may not know the id (C-LSN-4).
-    pub(crate) fn pinned_until(&self) -> Instant {
+    /// its own session, because it may not know the id (C-LSN-4). With `keeps_strict`, a strict pin extends that time.
+    pub(crate) fn pinned_until(&self, keeps_strict: bool) -> Instant {
         let state = self.state();
         let memberships = state.memberships.values();
         let times = memberships.filter_map(|membership| membership.pinned_until(&state.pins));
-        times.fold(state.pinned_until, Instant::max)
+        times.fold(state.kept_until(keeps_strict), Instant::max)
     }
 
     /// Returns when no call is open.
@@ -271,7 +272,7 @@ impl<M: SessionHandle> Connection<M> {
                 .new
                 .as_ref()
                 .map_or(latest, |(_, until)| latest.min(*until));
-            state.memberships.retain(|id, membership| {
+            state.memberships.retain(|_, membership| {
                 // A silent client may not have read its last responses yet.
                 if membership.calls > 0 || state.silent_calls.is_some() && !membership.has_ended() {
                     return true;
@@ -280,11 +281,6 @@ impl<M: SessionHandle> Connection<M> {
                 if due <= now || membership.has_ended() {
                     if let Some(until) = membership.pinned_until(&state.pins) {
                         state.pinned_until = state.pinned_until.max(until);
-                        if membership.is_identified {
-                            state.rebalancing.identified.insert(*id);
-                        } else {
-                            state.rebalancing.identified.remove(id);
-                        }
                     }
                     membership.joined.mark_clean();
                     left.push(membership.joined.clone());
@@ -407,7 +403,6 @@ impl<M: SessionHandle> Connection<M> {
                 joined: joined.clone(),
                 request: request.clone(),
                 suspension: None,
-                is_identified: false,
                 version,
                 calls: 0,
                 idle,
@@ -447,7 +442,7 @@ impl<M: SessionHandle> Connection<M> {
         key: &pin::Key,
         open: BoxFuture<'static, Result<Arc<M>, Failed>>,
     ) -> Joining<M> {
-        let mut state = self.state();
+        let state = &mut *self.state();
         if let Some(Pin::Opening(running)) = state.pins.get(key)
             && let Some(running) = running.upgrade()
         {
@@ -455,25 +450,18 @@ impl<M: SessionHandle> Connection<M> {
         }
         let open = open.shared();
         if let Some(weak) = open.downgrade() {
-            state.pins.starts(key.clone(), weak);
+            let is_idle = |pin: &Pin<WeakJoining<M>>| match pin {
+                Pin::Session(id) => state.memberships.get(id).is_none_or(|one| one.calls == 0),
+                Pin::Opening(_) => false,
+            };
+            state.pins.starts(key.clone(), weak, is_idle);
         }
         open
     }
 
-    /// Completes the open of this pin key. `session` is the session to pin, or `None` after a failure.
-    pub(super) fn opened(&self, key: &pin::Key, session: Option<RequestId>) {
-        let mut state = self.state();
-        match session {
-            Some(id) => state.pins.opened(key, id),
-            None => state.pins.failed(key),
-        }
-    }
-
-    /// Removes the pin of a session that has ended.
-    pub(super) fn unpin(&self, key: &pin::Key, id: RequestId) {
-        let mut state = self.state();
-        state.pins.ended(key, id);
-        state.rebalancing.identified.remove(&id);
+    /// Reads or changes the pins, under the connection's lock.
+    pub(super) fn with_pins<T>(&self, act: impl FnOnce(&mut Pins<WeakJoining<M>>) -> T) -> T {
+        act(&mut self.state().pins)
     }
 
     /// Starts a resume that the same caller's calls share, or returns the one that is in flight.
@@ -509,6 +497,17 @@ pub(super) enum Pinned<M> {
     Session(RequestId),
     /// A session is being opened.
     Opening(Joining<M>),
+}
+
+impl<M: SessionHandle> State<M> {
+    /// Until when the connection stays open for pins whose sessions it has left.
+    fn kept_until(&self, keeps_strict: bool) -> Instant {
+        if keeps_strict && self.pins.entries().any(pin::Entry::is_strict_for_grpc) {
+            self.pinned_until.max(self.idle_since + STRICT_PIN_KEPT_FOR)
+        } else {
+            self.pinned_until
+        }
+    }
 }
 
 impl<M: SessionHandle> Membership<M> {

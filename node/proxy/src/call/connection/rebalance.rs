@@ -4,14 +4,13 @@
 
 use super::{Connection, State, WeakJoining};
 use crate::call::Context;
-use crate::session::pin::Pin;
+use crate::session::pin::{Entry, Pin};
 use crate::session::{Mobility, SessionHandle, SessionService};
 use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::id::RequestId;
-use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -80,8 +79,6 @@ pub(super) struct Rebalancing {
     /// When this node, while withdrawn, first rejected one of its calls.
     rejected: Option<Instant>,
     stays_until: Instant,
-    /// The pinned sessions that it has left, and whose last call had their id or cookie.
-    pub(super) identified: BTreeSet<RequestId>,
     /// Incremented by [`Connection::age_calls`].
     pub(super) generation: u32,
     /// The open calls of earlier generations.
@@ -96,7 +93,6 @@ impl Rebalancing {
             returned: None,
             rejected: None,
             stays_until: now,
-            identified: BTreeSet::new(),
             generation: 0,
             old_calls: 0,
         }
@@ -113,34 +109,23 @@ impl Rebalancing {
 impl<M: SessionHandle> State<M> {
     /// Whether a close would lose a session.
     fn needs_connection(&self, sessions: &impl SessionService) -> bool {
-        let is_anonymous = |id: RequestId| match self.memberships.get(&id) {
-            Some(membership) => !membership.is_identified && !membership.has_ended(),
-            None => {
-                !self.rebalancing.identified.contains(&id)
-                    && sessions.mobility(id) != Mobility::Ended
-            }
+        let is_live = |id: RequestId| match self.memberships.get(&id) {
+            Some(membership) => !membership.has_ended(),
+            None => sessions.mobility(id) != Mobility::Ended,
         };
         let mut used = self.memberships.keys().chain(&self.cookies_given);
-        let is_needed = |pin: &Pin<WeakJoining<M>>| match pin {
-            Pin::Session(id) => is_anonymous(*id),
+        let is_needed = |entry: &Entry<WeakJoining<M>>| match entry.pin {
+            // A new connection would not report the end of a strict pin's session.
+            Pin::Session(id) => !entry.is_identified && (entry.is_strict_for_grpc() || is_live(id)),
             // An open lasts only as long as its calls.
             Pin::Opening(_) => self.calls > 0,
         };
-        self.pins.pinned().any(is_needed)
+        self.pins.entries().any(is_needed)
             || used.any(|id| sessions.mobility(*id) == Mobility::OnlyHere)
     }
 }
 
 impl<M: SessionHandle> Connection<M> {
-    /// Records whether a call has selected a session by its id or cookie, or relies on the pin.
-    pub(in crate::call) fn set_identified(&self, id: RequestId, is_identified: bool) {
-        let mut state = self.state();
-        state.rebalancing.identified.remove(&id);
-        if let Some(membership) = state.memberships.get_mut(&id) {
-            membership.is_identified = is_identified;
-        }
-    }
-
     /// Records that a withdrawn node has rejected a call for lack of a quorum.
     pub(in crate::call) fn mark_rejected(&self) {
         self.state()

@@ -43,11 +43,11 @@ impl<M: SessionHandle> Membership<M> {
 }
 
 impl<M: SessionHandle> Connection<M> {
-    /// Whether the connection has a live session, or a pinned one that still keeps its slot for it.
-    pub(crate) fn has_session(&self, keeps_pinned: bool) -> bool {
+    /// Whether the connection has a live session, or a pin that it stays open for.
+    pub(crate) fn has_session<J: SessionService>(&self, cx: &Context<J>) -> bool {
         let state = self.state();
         state.memberships.values().any(|one| !one.has_ended())
-            || keeps_pinned && clock::now() < state.pinned_until
+            || cx.limits.keeps_pinned && clock::now() < state.kept_until(cx.has_spare_connections())
     }
 
     /// Suspends the connection's sessions, and ends all calls outside them. A repeat catches a session that has opened meanwhile.

@@ -1,17 +1,29 @@
 //! Reads the client's address and scheme from the headers of an HTTP load balancer: `forwarded` (RFC 7239), or the older
 //! `x-forwarded-*`.
 //!
-//! Pure. Only the headers of listed balancers are read (C-LSN-5).
+//! Pure. Only the headers of listed balancers are trusted (C-LSN-5).
 
 use super::headers::items;
 use crate::call::Origin;
 use crate::proxies::Proxies;
 use http::HeaderMap;
 use http::header::{FORWARDED, HeaderName};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, SocketAddr};
 
 const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 pub(crate) const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+
+/// A hash of the headers that name a proxy's client, whoever has sent them; 0 without any.
+pub(crate) fn hash(headers: &HeaderMap) -> u64 {
+    let values = headers
+        .get_all(FOR)
+        .into_iter()
+        .chain(headers.get_all(FORWARDED));
+    values.fold(0, |hash, value| {
+        BuildHasherDefault::<DefaultHasher>::new().hash_one((hash, value))
+    })
+}
 
 /// The origin of a call that this balancer forwarded. Each proxy appends its peer, so the client is the last address that is
 /// not a trusted balancer. Earlier entries come from the client and are ignored.

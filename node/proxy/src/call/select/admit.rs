@@ -202,7 +202,7 @@ pub(crate) fn terms(
         timeout: head.timeout,
         pins: versions
             .iter()
-            .any(|version| version.policy.pin == Pin::Connection),
+            .any(|version| version.policy.pin != Pin::Never),
         versions,
         interfaces: Interfaces::default(),
         inactive: None,

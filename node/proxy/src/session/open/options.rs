@@ -30,7 +30,7 @@ pub(super) fn of(
         NameClaim {
             name: Arc::clone(name),
             caller: owner,
-            private,
+            private: private && catalog.has_private_names(version),
             epoch: lock.map_or(0, |lock| lock.epoch),
         }
     };
