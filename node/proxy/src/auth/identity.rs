@@ -22,6 +22,8 @@ pub(crate) struct Caller {
     pub tenant: TenantId,
     /// Its identity as the owner of private sessions.
     pub owner: Owner,
+    /// Whether it may use the management routes of its own tenant's model servers (C-TOK-5).
+    pub may_manage: bool,
     credential: Credential,
 }
 
@@ -69,6 +71,7 @@ impl Caller {
         signer: Signer<'_>,
         subject: &str,
         rules: Arc<TrustRules>,
+        may_manage: bool,
     ) -> Self {
         // Issuers with keys of their own may share a name, and only the trust's audience tells them apart.
         let audience = match signer.keys {
@@ -83,6 +86,7 @@ impl Caller {
                 audience.as_bytes(),
                 subject.as_bytes(),
             ]),
+            may_manage,
             credential: Credential::Token(subject.into(), rules),
         }
     }
@@ -92,6 +96,7 @@ impl Caller {
         tenant: TenantId,
         approval: Arc<Approval>,
         rules: Arc<TrustRules>,
+        may_manage: bool,
     ) -> Self {
         Self {
             tenant,
@@ -100,6 +105,7 @@ impl Caller {
                 approval.account.as_bytes(),
                 approval.subject.as_bytes(),
             ]),
+            may_manage,
             credential: Credential::Approved(approval, rules),
         }
     }
@@ -152,6 +158,7 @@ impl Caller {
         Ok(Self {
             tenant,
             owner: owner(&[b"session token", &minter.0, token.subject.as_bytes()]),
+            may_manage: false,
             credential: Credential::Session(Arc::new(token), minter),
         })
     }
@@ -321,7 +328,7 @@ pub(crate) fn validate_key(catalog: &Catalog, credential: &str, unix_now: u64) -
     }
     match catalog.key_by_hash(&key::hash(credential)) {
         None => KeyValidation::Unknown,
-        Some(key) => validate_known(key, unix_now),
+        Some(key) => validate_known(catalog, key, unix_now),
     }
 }
 
@@ -352,7 +359,7 @@ fn covers(scope: &[FunctionId], function: FunctionId) -> bool {
     scope.is_empty() || scope.contains(&function)
 }
 
-fn validate_known(key: &Arc<Key>, unix_now: u64) -> KeyValidation {
+fn validate_known(catalog: &Catalog, key: &Arc<Key>, unix_now: u64) -> KeyValidation {
     if key.revoked {
         return KeyValidation::Rejected(Rejected::invalid("revoked key"));
     }
@@ -363,6 +370,7 @@ fn validate_known(key: &Arc<Key>, unix_now: u64) -> KeyValidation {
         KeyKind::Client { tenant, .. } => KeyValidation::Caller(Caller {
             tenant: *tenant,
             owner: key_owner(key),
+            may_manage: catalog.key_may_manage(key.id),
             credential: Credential::Key(key.clone()),
         }),
         KeyKind::Worker { .. } | KeyKind::Admin(_) => {
@@ -420,17 +428,20 @@ mod tests {
             revoked: true,
             ..client(vec![])
         };
-        assert_eq!(validate_known(&revoked.into(), 0), refused("revoked key"));
+        assert_eq!(
+            validate_known(&Catalog::new(), &revoked.into(), 0),
+            refused("revoked key")
+        );
         let ends = Key {
             expires_unix: Some(100),
             ..client(vec![])
         };
         assert_eq!(
-            validate_known(&ends.clone().into(), 100),
+            validate_known(&Catalog::new(), &ends.clone().into(), 100),
             KeyValidation::Rejected(Rejected::expired(ends.id))
         );
         assert!(matches!(
-            validate_known(&ends.into(), 99),
+            validate_known(&Catalog::new(), &ends.into(), 99),
             KeyValidation::Caller(_)
         ));
     }
@@ -440,22 +451,30 @@ mod tests {
         let refused =
             KeyValidation::Rejected(Rejected::because(Fault::NotAuthorized, "not a client key"));
         assert_eq!(
-            validate_known(&a_key(KeyKind::Admin(Role::Admin)).into(), 0),
+            validate_known(
+                &Catalog::new(),
+                &a_key(KeyKind::Admin(Role::Admin)).into(),
+                0
+            ),
             refused
         );
         let worker = a_key(KeyKind::Worker {
             tenant: tenant(),
             version: VersionId::from_random([4; 16]),
         });
-        assert_eq!(validate_known(&worker.into(), 0), refused);
+        assert_eq!(validate_known(&Catalog::new(), &worker.into(), 0), refused);
 
         let one = FunctionId::from_random([5; 16]);
         let other = FunctionId::from_random([6; 16]);
-        let KeyValidation::Caller(scoped) = validate_known(&client(vec![one]).into(), 0) else {
+        let KeyValidation::Caller(scoped) =
+            validate_known(&Catalog::new(), &client(vec![one]).into(), 0)
+        else {
             panic!("a client key is a caller");
         };
         assert!(scoped.may_invoke(one) && !scoped.may_invoke(other));
-        let KeyValidation::Caller(free) = validate_known(&client(vec![]).into(), 0) else {
+        let KeyValidation::Caller(free) =
+            validate_known(&Catalog::new(), &client(vec![]).into(), 0)
+        else {
             panic!("a client key is a caller");
         };
         assert!(free.may_invoke(other));

@@ -139,6 +139,7 @@ struct Trust<'a> {
     audience: &'a str,
     tenant: TenantId,
     rules: Arc<TrustRules>,
+    may_manage: bool,
 }
 
 /// The trusts that match a token; `None` if there are none.
@@ -152,6 +153,7 @@ fn trusts<'a>(catalog: &Catalog, issuer: &str, audiences: &[&'a str]) -> Option<
             audience,
             tenant: catalog.tenant_trusting(&party)?,
             rules: Arc::clone(catalog.trust_rules(&party)),
+            may_manage: catalog.trust_may_manage(&party),
         })
     });
     Some(trusts.collect::<Vec<_>>()).filter(|trusts| !trusts.is_empty())
@@ -180,6 +182,7 @@ async fn by_token<J: SessionService>(
         audience,
         tenant,
         rules,
+        may_manage,
     } in trusts
     {
         let signer = Signer {
@@ -195,7 +198,8 @@ async fn by_token<J: SessionService>(
         });
         match accepted {
             Ok(()) => {
-                let caller = Caller::with_token(tenant, signer, subject, Arc::clone(&rules));
+                let caller =
+                    Caller::with_token(tenant, signer, subject, Arc::clone(&rules), may_manage);
                 if head
                     .function
                     .is_ok_and(|function| caller.may_invoke(function))
@@ -231,11 +235,14 @@ async fn by_authority<J: SessionService>(
         Some((
             catalog.tenant_trusting(&account)?,
             Arc::clone(catalog.trust_rules(&account)),
+            catalog.trust_may_manage(&account),
         ))
     });
     let reason = match trust.await? {
-        Some((tenant, rules)) if rules.restrictions.allows_subject(&approval.subject) => {
-            return Ok(Caller::approved(tenant, approval, rules));
+        Some((tenant, rules, may_manage))
+            if rules.restrictions.allows_subject(&approval.subject) =>
+        {
+            return Ok(Caller::approved(tenant, approval, rules, may_manage));
         }
         Some(_) => "the caller matches no subject of the trust",
         None => {

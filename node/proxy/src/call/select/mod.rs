@@ -291,11 +291,21 @@ async fn check_target<J: SessionService>(
     {
         return deny("the request's host belongs to another function");
     }
-    let is_owner = caller.session_token().is_none() && caller.tenant == terms.function.tenant;
-    if !is_owner && terms.interfaces.any_openai() && call.route.is_for_owner() {
-        return deny(
-            "session tokens and guests can't use the worker's management routes, or list its objects",
-        );
+    let is_guest = caller.tenant != terms.function.tenant;
+    if (is_guest || !caller.may_manage)
+        && terms.interfaces.any_openai()
+        && call.route.is_for_owner()
+    {
+        if is_guest || caller.session_token().is_some() {
+            return deny(
+                "session tokens and guests can't use the worker's management routes, or list its objects",
+            );
+        }
+        let reason = "this route manages the server or lists all users' objects, which needs a key or trust with --manage";
+        return Err(CallError::because(
+            Fault::NotAuthorized,
+            Reason::Public(reason),
+        ));
     }
     Ok(())
 }
