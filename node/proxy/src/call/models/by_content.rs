@@ -78,6 +78,7 @@ async fn of_model<J: SessionService>(
         && !resolve::is_claimed(&catalog, caller, model)
         && let Some(function) = resolve::only_auto(&catalog, caller)
         && resolve::servers_decide(resolve::versions(&catalog, function), clock::unix_seconds())
+        && !resolve::was_listed(&catalog, function, model)
     {
         return Ok(function);
     }

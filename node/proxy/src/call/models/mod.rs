@@ -278,7 +278,7 @@ impl<'a, J: SessionService> PlanExecutor<'a, J> {
         let terms = &self.selection.terms;
         let resolve = |catalog: &Catalog| resolve::workers(catalog, caller, &terms.versions, uses);
         let resolved = match (resolve(&cx.catalog.state()), uses) {
-            (Err(Fault::FunctionNotFound), Uses::Model(model)) if self.servers_decide() => {
+            (Err(Fault::FunctionNotFound), Uses::Model(model)) if self.servers_decide(model) => {
                 return Ok(
                     Box::pin(self.prefer_listing(EligibleWorkers::any(terms), model)).await?,
                 );
@@ -316,7 +316,7 @@ impl<'a, J: SessionService> PlanExecutor<'a, J> {
         }
     }
 
-    fn servers_decide(&self) -> bool {
+    fn servers_decide(&self, model: &str) -> bool {
         let catalog = self.call.cx.catalog.state();
         let all = self
             .selection
@@ -326,6 +326,7 @@ impl<'a, J: SessionService> PlanExecutor<'a, J> {
             .map(|one| catalog.models(one.id).map(AsRef::as_ref));
         self.call.route.class() == Some(Class::Run)
             && resolve::servers_decide(all, clock::unix_seconds())
+            && !resolve::was_listed(&catalog, self.selection.terms.function.id, model)
     }
 
     /// Narrows to the workers that list a model now, if any does.

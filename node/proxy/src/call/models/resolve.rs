@@ -255,6 +255,19 @@ pub(super) fn workers(
         .ok_or(fault)
 }
 
+/// Whether a worker of any version of a function has listed a model. A server must not answer for it with another one (C-MOD-8b).
+pub(super) fn was_listed(catalog: &Catalog, function: FunctionId, model: &str) -> bool {
+    let mut all = catalog
+        .versions_of(function)
+        .filter_map(|one| catalog.models(one.id));
+    all.any(|models| {
+        let mut names = models
+            .forgotten()
+            .chain(models.entries().map(|one| base_name(&one.id)));
+        names.any(|name| name.eq_ignore_ascii_case(base_name(model)))
+    })
+}
+
 /// Whether the servers decide about an unknown name: they all list the same models, or the last has just left (C-MOD-8).
 /// `unix` is the time in seconds since 1970.
 pub(super) fn servers_decide<'a>(all: impl Iterator<Item = Option<&'a Models>>, unix: u64) -> bool {
