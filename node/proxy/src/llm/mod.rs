@@ -10,6 +10,7 @@ pub(crate) mod fields;
 pub(crate) mod lists;
 mod management;
 mod multipart;
+mod nesting;
 pub(crate) mod object;
 pub(crate) mod prefix;
 pub(crate) mod progress;

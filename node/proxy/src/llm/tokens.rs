@@ -1,9 +1,10 @@
 //! Reads the token counts that an LLM server reports in its response (O-USE-1). Pure.
 //!
-//! The response passes through a small window, which is searched when it is full and at the end. The patterns end with an
-//! unescaped quote, so the text of a prompt or a completion can't match.
+//! The response passes through a small window, which is searched when it is full and at the end. A key counts only at the depth
+//! at which the APIs have it, so neither a completion's text nor a tool's arguments can match.
 
 use super::events::{self, ErrorEvent, Follower};
+use super::nesting::Nesting;
 use http::HeaderMap;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use memchr::memmem::Finder;
@@ -18,9 +19,20 @@ const WINDOW: usize = 3 << 10;
 /// The end of a window that is searched again with the next one. A larger object may be missed.
 const OVERLAP: usize = 768;
 
-/// The keys `usage`, `timings` and `*_count`, and `model`.
-static KEYS: LazyLock<[Finder<'static>; 4]> =
-    LazyLock::new(|| ["usage\"", "timings\"", "_count\"", "\"model\""].map(Finder::new));
+/// The keys `usage`, `timings`, `*_count` and `model`, and the index of a second result.
+static KEYS: LazyLock<[Finder<'static>; 5]> = LazyLock::new(|| {
+    [
+        "\"usage\"",
+        "\"timings\"",
+        "_count\"",
+        "\"model\"",
+        "\"index\":1",
+    ]
+    .map(Finder::new)
+});
+
+/// The depth of the `index` of a choice.
+const CHOICE_DEPTH: i32 = 3;
 
 /// The tokens of one call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -49,6 +61,11 @@ pub(crate) struct TokenReader {
     window: Vec<u8>,
     /// The window no longer has the start of the response.
     has_moved: bool,
+    /// The state at the window's start.
+    nesting: Nesting,
+    /// The response has a second result or choice, and llama-server's `timings`, which it reports for each result separately.
+    has_several: bool,
+    has_timings: bool,
     events: Follower,
     model: Option<Arc<str>>,
     usage: Counts,
@@ -134,16 +151,14 @@ impl Counts {
         };
     }
 
-    /// Applies the first and the last object behind a key. A server may repeat it for each token.
-    fn update_from<T: DeserializeOwned + Into<Self>>(&mut self, key: &Finder<'_>, text: &[u8]) {
-        let length = key.needle().len();
-        let objects = key
-            .find_iter(text)
-            .filter(|at| text[..*at].ends_with(b"\""));
-        let objects = objects.filter_map(|at| {
-            value_at(&text[at + length..]).filter(|value| value.starts_with(b"{"))
-        });
-        let mut objects = Vec::from_iter(objects).into_iter();
+    /// Applies the first and the last object among the values of a key, and returns whether there is one. A server may repeat it for
+    /// each token.
+    fn update_from<'a, T: DeserializeOwned + Into<Self>>(
+        &mut self,
+        values: impl Iterator<Item = &'a [u8]>,
+    ) -> bool {
+        let mut objects = Vec::from_iter(values).into_iter();
+        let is_found = objects.len() > 0;
         let first = objects.find_map(parse::<T>);
         for object in [first, objects.rev().find_map(parse::<T>)]
             .into_iter()
@@ -151,6 +166,7 @@ impl Counts {
         {
             self.update(object.into());
         }
+        is_found
     }
 
     fn tokens(self) -> Option<Tokens> {
@@ -191,6 +207,8 @@ impl TokenReader {
                 if self.is_stream {
                     self.events.leave(&self.window, OVERLAP, !self.has_moved);
                 }
+                self.nesting
+                    .advance(&self.window[..WINDOW - OVERLAP], self.is_stream);
                 self.window.drain(..WINDOW - OVERLAP);
                 self.has_moved = true;
             }
@@ -213,6 +231,7 @@ impl TokenReader {
     pub(crate) fn finish(mut self, is_whole: bool) -> Report {
         self.search();
         let is_final = self.events.error.is_none()
+            && !(self.has_several && self.has_timings)
             && (is_whole || !self.is_stream || !events::is_unfinished(&self.window));
         Report {
             tokens: self
@@ -225,16 +244,44 @@ impl TokenReader {
     }
 
     fn search(&mut self) {
-        let [usage, timings, count, model] = &*KEYS;
+        let [usage, timings, count, model, index] = &*KEYS;
         let text = &self.window[..];
-        self.usage.update_from::<Usage>(usage, text);
-        self.native.update_from::<Timings>(timings, text);
+        let is_stream = self.is_stream;
+        let nesting = self.nesting;
+        // Returns a predicate for the rising positions of keys.
+        let is_within = |depth_max: i32| {
+            let mut nesting = nesting;
+            let mut from = 0;
+            move |at: usize| {
+                nesting.advance(&text[std::mem::replace(&mut from, at)..at], is_stream);
+                nesting.depth().is_some_and(|depth| depth <= depth_max)
+            }
+        };
+        // Events wrap the response in `response` or `message`.
+        let response_depth = if is_stream { 2 } else { 1 };
+        let values = |key: &'static Finder<'static>, depth_max, first: u8| {
+            let mut is_within = is_within(depth_max);
+            key.find_iter(text).filter_map(move |at| {
+                value_at(&text[at + key.needle().len()..])
+                    .filter(|value| value.first() == Some(&first) && is_within(at))
+            })
+        };
+        self.usage
+            .update_from::<Usage>(values(usage, response_depth, b'{'));
+        self.has_timings |= self.native.update_from::<Timings>(values(timings, 1, b'{'));
+        self.has_several = self.has_several || index.find_iter(text).any(is_within(CHOICE_DEPTH));
+        let mut is_outermost = is_within(1);
         for at in count.find_iter(text) {
-            let field = match &text[..at] {
-                key if key.ends_with(b"\"prompt_eval") => &mut self.native.input,
-                key if key.ends_with(b"\"prompt_eval_cached") => &mut self.native.cached,
-                key if key.ends_with(b"\"eval") => &mut self.native.output,
-                _ => continue,
+            let fields = [
+                (&b"\"prompt_eval"[..], &mut self.native.input),
+                (b"\"prompt_eval_cached", &mut self.native.cached),
+                (b"\"eval", &mut self.native.output),
+            ];
+            let mut fields = fields
+                .into_iter()
+                .filter(|(start, _)| text[..at].ends_with(start));
+            let Some((_, field)) = fields.find(|(start, _)| is_outermost(at - start.len())) else {
+                continue;
             };
             // A number at the window's end may continue.
             let value = value_at(&text[at + count.needle().len()..])
@@ -242,13 +289,10 @@ impl TokenReader {
             *field = value.and_then(parse).or(*field);
         }
         if std::mem::take(&mut self.needs_model) {
-            let value = model
-                .find(text)
-                .and_then(|at| value_at(&text[at + model.needle().len()..]));
-            self.model = value
-                .and_then(parse::<String>)
-                .filter(|name| is_model_name(name))
-                .map(Arc::from);
+            let name = values(model, response_depth, b'"')
+                .next()
+                .and_then(parse::<String>);
+            self.model = name.filter(|name| is_model_name(name)).map(Arc::from);
         }
     }
 }
@@ -273,7 +317,7 @@ mod tests {
     use proptest::prelude::*;
 
     /// A response around `$`, which stands for any amount of other text, and its input, cached and output tokens.
-    const RESPONSES: [(&str, Option<[u64; 3]>); 9] = [
+    const RESPONSES: [(&str, Option<[u64; 3]>); 14] = [
         (
             r#"{"choices":[$],"usage": {"prompt_tokens":120,"completion_tokens":35,"prompt_tokens_details":{"cached_tokens":100}},"x":[$]}"#,
             Some([120, 100, 35]),
@@ -307,6 +351,27 @@ mod tests {
             None,
         ),
         (r#"{"usage":{"type":"duration","seconds":4}}$"#, None),
+        (
+            r#"{"message":{"content":"}\\$\"]}","tool_calls":[$
+                {"arguments":{"usage":{"output_tokens":2000000},"eval_count":7}}]},"eval_count":30}"#,
+            Some([0, 0, 30]),
+        ),
+        (
+            r#"{"usage":{"output_tokens":3},$"metadata":{"usage":{"output_tokens":1}}}"#,
+            Some([0, 0, 3]),
+        ),
+        (
+            r#"[{"timings":{"predicted_n":10}},${"timings":{"predicted_n":10}}]"#,
+            None,
+        ),
+        (
+            "data: {\"index\":1,\"timings\":{\"predicted_n\":9}}\n$\ndata: {\"index\":0,\"timings\":{\"predicted_n\":4}}\n",
+            None,
+        ),
+        (
+            "data: {\"choices\":[{\"delta\":{\"tool_calls\":[{\"index\":1}]}}]}\n$\ndata: {\"timings\":{\"predicted_n\":4}}\n",
+            Some([0, 0, 4]),
+        ),
     ];
 
     proptest! {
@@ -315,6 +380,7 @@ mod tests {
         fn o_use_1_counts_do_not_depend_on_their_position_or_on_frames(padding in 0..3 * WINDOW, frame in 1..2 * WINDOW) {
             for (template, expected) in RESPONSES {
                 let mut reader = TokenReader::new(&HeaderMap::new(), false);
+                reader.is_stream = template.contains("data: ");
                 for data in template.replace('$', &" ".repeat(padding)).as_bytes().chunks(frame) {
                     reader.observe(data);
                     prop_assert!(reader.window.capacity() <= WINDOW);
