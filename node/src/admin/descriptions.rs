@@ -22,6 +22,7 @@ pub(super) fn ended(ended: &Ended, lasted_ms: u64) -> String {
 pub(super) fn tunnel(closed: &Closed) -> String {
     let mut text = match &*closed.reason {
         "node_stopping" => "the tunnel to the worker closed, because this node stopped",
+        "key_revoked" => "the tunnel to the worker closed, because its key was revoked",
         "worker_closed" => "the worker closed the connection",
         "worker_goaway" => "the worker ended the connection with an error",
         "protocol" => "the worker violated the HTTP/2 protocol",

@@ -34,6 +34,7 @@ mod registration;
 mod removal;
 mod replicas;
 mod resources;
+mod revocations;
 mod warnings;
 mod wiring;
 

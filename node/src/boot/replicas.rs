@@ -25,6 +25,9 @@ use tokio::sync::{broadcast, watch};
 /// The timeout of a linearizable read.
 const READ_WAIT: Duration = Duration::from_secs(4);
 
+/// How long a worker whose key is revoked may take to present another one, in milliseconds.
+const REKEY_TIMEOUT_MS: u64 = 10_000;
+
 /// The replicas of one node.
 #[derive(Clone)]
 pub(super) struct Replicas {
@@ -131,6 +134,12 @@ impl Directories for Replicas {
             .is_valid(clock::unix_seconds());
         // Revocation is permanent, so even a stale replica can report it.
         (!is_valid || self.freshness.stale().is_none()).then_some(is_valid)
+    }
+
+    fn is_cut_off(&self, key: KeyId) -> bool {
+        // A time in the future comes from a wrong clock, which must not delay the cut.
+        let aborted_at = self.cluster.catalog().state().aborted_at(key);
+        aborted_at.is_some_and(|at| at.abs_diff(clock::unix_ms()) >= REKEY_TIMEOUT_MS)
     }
 
     fn grace(&self, version: VersionId) -> Duration {

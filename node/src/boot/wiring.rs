@@ -123,6 +123,9 @@ impl Parts {
         tasks::spawn(Kind::Critical, "drain", drain.clone().watch());
         let writing = key_uses::write(cluster.clone(), counters.key_uses.clone());
         tasks::spawn(Kind::Critical, "uses of keys", writing);
+        let in_flight = Arc::default();
+        let aborting = super::revocations::abort_calls(cluster.clone(), Arc::clone(&in_flight));
+        tasks::spawn(Kind::Critical, "revocations", aborting);
         Parts {
             dns: config.dns_service.clone().map(crate::dns::Server::new),
             config,
@@ -132,7 +135,7 @@ impl Parts {
             sessions,
             balancer,
             counters,
-            in_flight: Arc::default(),
+            in_flight,
             metrics,
             clients,
             drain,

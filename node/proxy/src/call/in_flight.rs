@@ -1,5 +1,5 @@
 //! A registry of the calls in flight at a node, so that an operator can find and end those of a key or user (O-END-1).
-//! The calls of a silent client are ended in the same way.
+//! The calls of a revoked key or a silent client are ended in the same way.
 
 use crate::auth::identity::Caller;
 use crate::tunnel::{Hold, TunnelState};
@@ -7,6 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_proto::id::{FunctionId, KeyId, RequestId, TenantId, WorkerId};
 use pontoon_proto::peer::{CallInFlight, EndCallsReply, EndCallsRequest};
+use pontoon_raft::catalog::Catalog;
 use slab::Slab;
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -118,6 +119,29 @@ impl InFlight {
         self.epoch.fetch_add(1, Ordering::Release);
         wakers.into_iter().for_each(Waker::wake);
         reply
+    }
+
+    /// Ends the calls of the keys that were revoked with them, and of their tokens (C-KEY-9). Returns their number.
+    pub fn end_revoked(&self, catalog: &Catalog) -> usize {
+        let mut count = 0;
+        let mut wakers = Vec::new();
+        for shard in &self.shards {
+            for (_, entry) in shard.lock().iter_mut() {
+                let key = entry.caller.as_ref().and_then(Caller::billed_key);
+                if entry.ended_by.is_none()
+                    && key.is_some_and(|key| catalog.aborted_at(key).is_some())
+                {
+                    count += 1;
+                    entry.ended_by = Some(EndedBy::Operator);
+                    wakers.extend(entry.waker.take());
+                }
+            }
+        }
+        if count > 0 {
+            self.epoch.fetch_add(1, Ordering::Release);
+        }
+        wakers.into_iter().for_each(Waker::wake);
+        count
     }
 
     /// The users who have calls in flight, as far as a drain reports them.

@@ -67,6 +67,9 @@ pub trait Directories: Send + Sync + 'static {
     /// Whether a worker key is neither revoked nor expired; `None` if the local replica can't tell.
     fn is_key_valid(&self, key: KeyId) -> Option<bool>;
 
+    /// Whether a worker key was revoked with its calls, and its sidecars have had time to present another (K-ATT-4c).
+    fn is_cut_off(&self, key: KeyId) -> bool;
+
     /// How long an unreachable worker of a version keeps its sessions and streams, by the local replica.
     fn grace(&self, version: VersionId) -> Duration;
 

@@ -237,7 +237,9 @@ pub(super) async fn accept_hello(
 
     let incarnation = directories.incarnation();
     let known = |replica: Arc<Directory>| replica.may_reattach(worker, grant.key);
-    if !grant.key_valid && !directories.replica(region).is_some_and(known) {
+    if !grant.key_valid
+        && (directories.is_cut_off(grant.key) || !directories.replica(region).is_some_and(known))
+    {
         let (reason, text) = invalid_key();
         let detail = if grant.key_expired {
             ": the key has expired"

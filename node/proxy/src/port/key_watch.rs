@@ -121,6 +121,9 @@ impl KeyWatch {
     ) -> bool {
         let worker = hello.worker;
         let region = hello.region;
+        if directories.is_cut_off(self.key) {
+            return true;
+        }
         let Some((own, recorded, rank)) = self.facts(&**directories, here, hello) else {
             return false;
         };

@@ -109,6 +109,13 @@ struct Idle {
 impl WorkerPort {
     /// An idle link that supports the call: the newest of this core, or else the newest.
     pub(crate) fn take_link(self: &Arc<Self>, to: WorkerRef, kind: CallKind) -> Option<WorkerLink> {
+        let replica = self.directories.replica(to.region);
+        if replica
+            .and_then(|replica| replica.worker_key(to.worker))
+            .is_some_and(|key| self.is_cut_off(to.worker, key))
+        {
+            return None;
+        }
         let mut pools = self.links.pools.lock();
         let pool = pools.get_mut(&to.worker)?;
         let protocol = pool.idle.last()?.link.protocol;

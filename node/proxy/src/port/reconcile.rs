@@ -2,7 +2,7 @@
 //! detaches workers whose control stream has closed, and drains those whose key is invalid.
 
 use super::{WorkerPort, key_watch, propose};
-use pontoon_proto::id::RegionId;
+use pontoon_proto::id::{KeyId, RegionId, WorkerId};
 use pontoon_proto::worker::{Forget, HeldSession, node_message};
 use pontoon_raft::directory::command::Command;
 use pontoon_raft::machine::{Clock, Machine as _};
@@ -64,6 +64,22 @@ impl WorkerPort {
                 }
             }
         }
+    }
+
+    /// The workers of a region that must lose their tunnels, because their key was revoked.
+    pub(crate) fn cut_off_workers(&self, region: RegionId) -> Vec<WorkerId> {
+        let Some(replica) = self.directories.replica(region) else {
+            return Vec::new();
+        };
+        let keys = replica.worker_keys();
+        keys.filter(|(worker, key)| self.is_cut_off(*worker, *key))
+            .map(|(worker, _)| worker)
+            .collect()
+    }
+
+    /// Whether a worker with this recorded key gets no calls. A control stream has a later key, or is about to close.
+    pub(super) fn is_cut_off(&self, worker: WorkerId, key: KeyId) -> bool {
+        self.directories.is_cut_off(key) && !self.sidecars.is_attached(worker)
     }
 
     /// Drains the workers of a region whose key is no longer valid.

@@ -25,6 +25,8 @@ pub(crate) enum CloseReason {
     Broken,
     /// A liveness probe timed out.
     Unresponsive,
+    /// The worker's key was revoked.
+    KeyRevoked,
 }
 
 impl CloseReason {
@@ -39,6 +41,7 @@ impl CloseReason {
             CloseReason::Protocol => "protocol",
             CloseReason::Broken => "broken",
             CloseReason::Unresponsive => "silent",
+            CloseReason::KeyRevoked => "key_revoked",
         }
     }
 }
@@ -98,6 +101,7 @@ impl Close {
         match self.reason {
             CloseReason::Released => "client_closed",
             CloseReason::NodeStopping => "shutdown",
+            CloseReason::KeyRevoked => "deleted",
             CloseReason::WorkerClosed
             | CloseReason::WorkerGoAway
             | CloseReason::Protocol
@@ -119,9 +123,10 @@ impl Close {
     pub(crate) fn metric_code(&self) -> &'static str {
         use std::io::ErrorKind;
         match self.reason {
-            CloseReason::SessionEnded(_) | CloseReason::Released | CloseReason::NodeStopping => {
-                "none"
-            }
+            CloseReason::SessionEnded(_)
+            | CloseReason::Released
+            | CloseReason::NodeStopping
+            | CloseReason::KeyRevoked => "none",
             CloseReason::WorkerClosed if self.code.is_none() => "eof",
             CloseReason::WorkerClosed | CloseReason::WorkerGoAway => "h2_goaway",
             CloseReason::Protocol if self.code.is_some() => "h2_connection",

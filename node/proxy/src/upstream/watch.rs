@@ -85,6 +85,10 @@ async fn watch_region(upstream: Arc<Upstream>, region: RegionId) {
             _ = reconcile.tick() => {}
             _ = keys.tick() => {
                 port.drain_invalid_keys(region);
+                for worker in port.cut_off_workers(region) {
+                    upstream.pool.end_all(Some(worker), CloseReason::KeyRevoked);
+                    port.close_links(worker);
+                }
                 continue;
             }
         }

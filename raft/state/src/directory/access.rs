@@ -117,6 +117,11 @@ impl Directory {
         self.access.keys.get(&id).copied()
     }
 
+    /// The keys of all workers, including dormant ones.
+    pub fn worker_keys(&self) -> impl Iterator<Item = (WorkerId, KeyId)> {
+        self.access.keys.iter().map(|(worker, key)| (*worker, *key))
+    }
+
     /// The machine of a worker's sidecar; `None` if it attached before format 8, and no node has recorded it yet.
     pub fn sidecar_host(&self, id: WorkerId) -> Option<&SidecarHost> {
         self.access.hosts.get(&id)

@@ -223,6 +223,10 @@ impl Directories for Seen {
         None
     }
 
+    fn is_cut_off(&self, _key: KeyId) -> bool {
+        false
+    }
+
     fn models(&self, _version: VersionId) -> Option<Arc<pontoon_raft::catalog::Models>> {
         None
     }
