@@ -1,5 +1,5 @@
 //! The state that a sidecar's tasks share during one worker incarnation (`WorkerIncarnation`): the worker's id, slots, sessions and tunnels.
-//! Admits sessions to slots, ends them, and notifies the worker of each end.
+//! Admits sessions to slots, and ends them.
 //!
 //! A worker incarnation begins when the worker is healthy, and ends when it dies or restarts, or when the nodes reject
 //! its id. All its sessions end with it, so that none continues on a restarted worker that has lost its state. One lock
@@ -19,17 +19,18 @@ use super::control::status::Drains;
 use super::control::status::WorkerStatus;
 use super::options::Settings;
 use super::tunnel::handover::{Handover, Handovers, SessionTunnels};
+use super::tunnel::in_use::InUse;
 use super::tunnel::links::Links;
+use super::tunnel::on_end::Occupancy;
 use super::tunnel::routes::Routes;
 use super::tunnel::slots::{Decision, Fence, Slots};
 use super::worker::detected::Detected;
 use super::worker::identity::{Identity, Observation, Platform, Verdict};
-use super::worker::{http, model_reads};
+use super::worker::model_reads;
 use crate::timeouts;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::{clock, random, tasks};
-use pontoon_proto::backoff::Backoff;
 use pontoon_proto::id::{RequestId, WorkerId};
 use pontoon_proto::worker::sidecar_message::Message;
 use pontoon_proto::worker::{
@@ -39,16 +40,10 @@ use pontoon_proto::worker::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OnceCell, mpsc, watch};
+use tokio::sync::{Notify, OnceCell, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
-
-/// Timeout of one POST to `--on-end`.
-const ON_END_WITHIN: Duration = Duration::from_secs(5);
-
-/// Number of attempts for a POST to `--on-end`.
-const ON_END_TRIES: u32 = 3;
 
 /// The host for workers that reject public ones.
 pub(super) const LOCALHOST: &str = "localhost";
@@ -83,6 +78,9 @@ pub(super) struct WorkerIncarnation {
     pub(super) ended: CancellationToken,
     /// Cancelled when its only session has ended, with `--recycle`.
     pub(super) spent: CancellationToken,
+    /// Notified when `--on-end` has finished for a session.
+    pub(super) released: Notify,
+    pub(super) in_use: InUse,
     /// The state of stateless calls.
     pub(super) callers: Callers,
     pub(super) links: Links,
@@ -115,6 +113,7 @@ pub(super) struct State {
     /// Sessions whose tunnels are being closed; cancelled when that is done.
     pub(super) ending: BTreeMap<RequestId, CancellationToken>,
     handovers: Handovers,
+    pub(super) occupancy: Occupancy,
     /// Tickets of the tunnels that are open or being dialed. A node that gets no tunnel in time repeats its request
     /// through another node, and this set deduplicates those requests.
     pub(super) tickets: BTreeSet<String>,
@@ -203,6 +202,8 @@ impl WorkerIncarnation {
             grpc_sockets: OnceLock::new(),
             ended: CancellationToken::new(),
             spent: CancellationToken::new(),
+            released: Notify::new(),
+            in_use: InUse::default(),
             callers: Callers::default(),
             links: Links::default(),
             started: clock::now(),
@@ -433,12 +434,16 @@ impl WorkerIncarnation {
         if !state.attempts.give_up(open.unless) {
             return Err("the call has reached the worker");
         }
+        let is_new = !state.slots.holds(id, open.slot, fence);
         let evicted = match state.slots.open(id, open.slot, fence) {
             Decision::Reject(refusal) => return Err(refusal.text()),
             Decision::Dial { evicted } => evicted,
         };
         if let Some(evicted) = evicted {
             self.let_go(&mut state, evicted, Some(open.slot), "superseded");
+        }
+        if is_new && self.settings.on_end.is_some() && !state.held.contains_key(&id) {
+            state.occupancy.waiting.insert(id);
         }
         let handover = state.handovers.of(open.slot);
         if !state.tickets.insert(open.ticket.clone()) {
@@ -598,10 +603,14 @@ impl WorkerIncarnation {
         let finishes = !is_lost && held.tunnels.cut(GIVEN_AWAY.contains(&reason));
         let done = CancellationToken::new();
         state.ending.insert(id, done.clone());
+        let closed = CancellationToken::new();
         if let Some(slot) = slot {
             let now = clock::now();
-            state.handovers.begin(slot, finishes, done.clone(), now);
+            state.handovers.begin(slot, finishes, closed.clone(), now);
         }
+        // The worker knows nothing of a session that was still waiting.
+        let needs_release = self.settings.on_end.is_some() && !state.occupancy.waiting.remove(&id);
+        state.occupancy.releasing += usize::from(needs_release);
         let incarnation = Arc::clone(self);
         let reason = reason.to_owned();
         tasks::spawn(tasks::Kind::Worker, "sidecar-let-go", async move {
@@ -613,41 +622,16 @@ impl WorkerIncarnation {
             held.tunnels.cut(false);
             held.tunnels.closed().await;
             incarnation.counters.sessions_ended.add();
-            incarnation.tell_worker(id, &reason).await;
+            closed.cancel();
+            if needs_release {
+                incarnation.release(id, &reason).await;
+            }
             incarnation.lock().ending.remove(&id);
             done.cancel();
             if incarnation.settings.recycle {
                 incarnation.spent.cancel();
             }
         });
-    }
-
-    /// Reports the end of a session to `--on-end`, in at most [`ON_END_TRIES`] attempts.
-    async fn tell_worker(&self, id: RequestId, reason: &str) {
-        let Some(url) = &self.settings.on_end else {
-            return;
-        };
-        let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(1));
-        for attempt in 1..=ON_END_TRIES {
-            if self.status.borrow().dead.is_some() {
-                // A dead worker can't be notified.
-                return;
-            }
-            let json = serde_json::json!({ "request_id": id.to_string(), "reason": reason });
-            match http::send_json(::http::Method::POST, url, json.to_string(), ON_END_WITHIN).await
-            {
-                Ok(status) if status.is_success() => return,
-                result => {
-                    let told = result.map_or_else(
-                        |error| error.to_string(),
-                        |status| format!("status {status}"),
-                    );
-                    tracing::warn!(session = %id, told, attempt, "the POST to --on-end failed")
-                }
-            }
-            let pause = backoff.next_delay().mul_f64(1.0 + random::fraction());
-            tokio::time::sleep(pause).await;
-        }
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {

@@ -1387,6 +1387,8 @@ pub mod pass_reply {
         DialFailed = 4,
         /// The slot's last session still has a call.
         Busy = 5,
+        /// The worker is still releasing an earlier session.
+        Releasing = 6,
     }
     impl Outcome {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -1401,6 +1403,7 @@ pub mod pass_reply {
                 Self::Unconfirmed => "OUTCOME_UNCONFIRMED",
                 Self::DialFailed => "OUTCOME_DIAL_FAILED",
                 Self::Busy => "OUTCOME_BUSY",
+                Self::Releasing => "OUTCOME_RELEASING",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1412,6 +1415,7 @@ pub mod pass_reply {
                 "OUTCOME_UNCONFIRMED" => Some(Self::Unconfirmed),
                 "OUTCOME_DIAL_FAILED" => Some(Self::DialFailed),
                 "OUTCOME_BUSY" => Some(Self::Busy),
+                "OUTCOME_RELEASING" => Some(Self::Releasing),
                 _ => None,
             }
         }

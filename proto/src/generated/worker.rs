@@ -185,7 +185,7 @@ pub struct Holding {
     pub held: ::prost::alloc::vec::Vec<HeldSession>,
 }
 /// The response to a `Ping`.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Pong {
     /// The ping's nonce.
     #[prost(uint64, tag = "1")]
@@ -202,6 +202,9 @@ pub struct Pong {
     /// Set while the worker's health path has timed out for unusually long without any output: that time, in milliseconds.
     #[prost(uint64, optional, tag = "5")]
     pub unresponsive_ms: ::core::option::Option<u64>,
+    /// The ids of the sessions that a node without a quorum has just reported to have a client.
+    #[prost(bytes = "bytes", repeated, tag = "6")]
+    pub in_use: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// Reports that the sidecar has released a session.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -245,6 +248,9 @@ pub struct DialFailed {
     /// received nothing of that tunnel, and never will.
     #[prost(bool, tag = "5")]
     pub busy: bool,
+    /// With `busy`: the worker has no room until `--on-end` has finished for an earlier session. The request may be repeated.
+    #[prost(bool, tag = "6")]
+    pub releasing: bool,
 }
 /// Reports that the worker has died, which ends its sessions.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -451,6 +457,9 @@ pub struct Ping {
     /// Set while the worker's version has no other ready worker in any region.
     #[prost(message, optional, tag = "10")]
     pub only_worker: ::core::option::Option<OnlyWorker>,
+    /// As in Welcome.
+    #[prost(uint32, tag = "11")]
+    pub slots: u32,
 }
 /// Reports that no other worker can serve this worker's version.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -125,6 +125,13 @@ impl Link {
         frame.encode(&mut self.queued);
     }
 
+    /// Queues a frame, unless others are still waiting. So a peer that does not read can't grow the queue.
+    pub(super) fn send_once(&mut self, frame: &Frame) {
+        if self.queued.is_empty() {
+            self.send(frame);
+        }
+    }
+
     /// Writes the queued frames of a link that ends after them.
     ///
     /// # Errors

@@ -3,7 +3,7 @@
 
 use super::backlog::Backlog;
 use super::connection::{KEEPALIVE, Link};
-use super::state::{ACK_DELAY, Activity, Health, LastRead, Shared, Side, State};
+use super::state::{ACK_DELAY, Activity, Health, IN_USE, LastRead, Shared, Side, State};
 use crate::clock;
 use bytes::Bytes;
 use futures::future::maybe_done;
@@ -43,6 +43,8 @@ pub enum Event {
     Overdue,
     /// [`Handle::request_move`] was called.
     Move,
+    /// The node has called [`Handle::report_in_use`].
+    InUse,
     /// The sidecar has rejected the order of [`Driver::open_on`], for this reason. The keeper must [fail](Driver::fail) the tunnel.
     Rejected(Bytes),
     /// The tunnel has ended. After a clean close, its link is free for another one.
@@ -238,6 +240,7 @@ fn next_event(state: &mut State) -> Option<Event> {
         (true, Health::Up) => Some(Event::Up),
         (true, Health::Down) => Some(Event::Down),
         _ if std::mem::take(&mut signals.overdue) => Some(Event::Overdue),
+        _ if std::mem::take(&mut signals.is_in_use) => Some(Event::InUse),
         _ => std::mem::take(&mut signals.moves).then_some(Event::Move),
     }
 }
@@ -325,6 +328,15 @@ impl Handle {
     /// Asks the keeper for another link, although the current one may work.
     pub fn request_move(&self) {
         self.signal(|state| state.signals.moves = true);
+    }
+
+    /// Tells the sidecar that the tunnel's session has a client. A link that is down drops the report.
+    pub fn report_in_use(&self) {
+        self.signal(|state| {
+            if let Some(link) = state.link.as_mut().filter(|_| state.health == Health::Up) {
+                link.send_once(&Frame::Pong(IN_USE));
+            }
+        });
     }
 
     /// Makes the link ping after a second without data, on behalf of all links of its path.

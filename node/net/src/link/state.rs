@@ -18,6 +18,9 @@ use std::time::Duration;
 use tokio::io::ReadBuf;
 use tokio::time::Instant;
 
+/// The number of the pong with which a node reports that a tunnel's session has a client. No ping has it.
+pub(super) const IN_USE: u64 = u64::MAX;
+
 /// The bytes that may wait for the socket before writes block. They delay the other calls of an HTTP/2 tunnel.
 pub(super) const UNSENT_MAX: usize = 128 << 10;
 
@@ -145,6 +148,7 @@ pub(super) struct Signals {
     pub(super) changed: bool,
     pub(super) moves: bool,
     pub(super) overdue: bool,
+    pub(super) is_in_use: bool,
     /// The timer must be set again.
     pub(super) check: bool,
     pub(super) is_canary: bool,
@@ -279,6 +283,7 @@ impl State {
                     match frame {
                         Frame::Ping(_) => self.tunnel.request_ack(),
                         Frame::Resume(resume) => self.peer_end = resume.end,
+                        Frame::Pong(IN_USE) => self.signals.is_in_use = true,
                         _ => {}
                     }
                     if !link.on_frame(&frame) {

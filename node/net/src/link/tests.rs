@@ -81,7 +81,7 @@ async fn keep_sidecar(mut driver: Driver, node: Handle, mut cuts: impl Iterator<
                     }
                 });
             }
-            Event::Up | Event::Rejected(_) | Event::Overdue | Event::Move => {}
+            Event::Up | Event::Rejected(_) | Event::Overdue | Event::Move | Event::InUse => {}
         }
     }
 }

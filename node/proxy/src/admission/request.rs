@@ -60,6 +60,8 @@ pub struct CallRequest {
     pub eligible: Eligible,
     /// Its model, for health and metrics.
     pub model: Model,
+    /// The workers that this open has found still releasing a session (K-END-1d).
+    pub releasing: Vec<WorkerId>,
 }
 
 /// The workers that can serve a stateless call.

@@ -380,6 +380,7 @@ impl<'a> Control<'a> {
             connected_sessions: self.connected_sessions().filter(|_| has_quorum),
             drained: self.is_drained().filter(|_| has_quorum),
             only_worker: self.only_worker(),
+            slots: self.hello.slots,
         };
         try_send(&self.sender, node_message::Message::Ping(ping));
     }
@@ -453,6 +454,7 @@ impl<'a> Control<'a> {
                 self.registration
                     .record_pong(self.heartbeat.round_trip(), pong.quorum());
                 self.resumed_tunnels = pong.resumed_tunnels;
+                self.port.in_use.report(worker, &pong.in_use);
                 // A session may end before it reaches the sidecar, which then keeps its process. It would have reported one by now.
                 if std::mem::take(&mut self.may_be_unspent) {
                     let command = Command::DrainWorker {
@@ -477,8 +479,12 @@ impl<'a> Control<'a> {
             Message::SessionEnded(ended) => self.session_ended(&ended),
             Message::DialFailed(failed) => {
                 let cause = printable(&failed.cause);
-                tracing::info!(%worker, cause, "a sidecar could not dial");
-                let outcome = if failed.busy {
+                if !failed.releasing {
+                    tracing::info!(%worker, cause, "a sidecar could not dial");
+                }
+                let outcome = if failed.releasing {
+                    Outcome::Releasing
+                } else if failed.busy {
                     Outcome::Busy
                 } else {
                     Outcome::DialFailed

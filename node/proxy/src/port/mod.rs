@@ -17,6 +17,7 @@ mod directories;
 pub mod floor;
 mod heartbeat;
 mod hello;
+mod in_use;
 mod key_watch;
 mod links;
 mod models;
@@ -88,6 +89,7 @@ pub struct WorkerPort {
     pub sidecars: Sidecars,
     pub(crate) tickets: Tickets,
     pub(crate) dial_queue: DialQueue,
+    pub(crate) in_use: in_use::InUse,
     links: IdleLinks,
     relays: Relays,
 }
@@ -114,6 +116,7 @@ impl WorkerPort {
             stop,
             sidecars: Sidecars::default(),
             dial_queue: DialQueue::new(),
+            in_use: in_use::InUse::default(),
             links: IdleLinks::default(),
             relays: Relays::default(),
         })

@@ -209,6 +209,7 @@ impl WorkerPort {
                 Some((node, outcome)) = passing.next() => match outcome {
                     Outcome::DialFailed => return TunnelError::NoDial,
                     Outcome::Busy => return TunnelError::Busy,
+                    Outcome::Releasing => return TunnelError::Releasing,
                     Outcome::Passed => {}
                     // The sidecar may be moving from one node to another.
                     Outcome::NotAttached | Outcome::Unconfirmed | Outcome::Unspecified => {

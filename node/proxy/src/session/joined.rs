@@ -56,6 +56,7 @@ fn decide(error: TunnelError, purpose: Purpose) -> Redial {
         TunnelError::Closed
         | TunnelError::NotAttached
         | TunnelError::NoDial
+        | TunnelError::Releasing
         | TunnelError::Busy => Redial::UnlessSessionEnded,
     }
 }

@@ -47,10 +47,18 @@ pub(super) struct LocalSession {
 #[derive(Default)]
 struct Connections {
     clients: Vec<ClientConnection>,
+    /// This node stands in for a client at another node; see [`super::proxy`].
+    is_proxy: bool,
     /// When a connection last broke.
     broken_at: Option<Instant>,
     /// This node's drain has ended a connection.
     is_interrupted: bool,
+}
+
+impl Connections {
+    fn is_empty(&self) -> bool {
+        self.clients.is_empty() && !self.is_proxy
+    }
 }
 
 impl LocalSession {
@@ -83,6 +91,10 @@ impl LocalSession {
     pub(super) fn clients(&self) -> Vec<ClientConnection> {
         let connections = self.connections.lock();
         connections.clients.clone()
+    }
+
+    pub(super) fn has_clients(&self) -> bool {
+        !self.connections.lock().clients.is_empty()
     }
 
     /// Records that a client has resumed the session.
@@ -131,6 +143,23 @@ impl LocalSessions {
         version: VersionId,
         client: ClientConnection,
     ) -> (Arc<LocalSession>, Option<u64>) {
+        self.add(target, version, |connections| {
+            connections.clients.push(client)
+        })
+    }
+
+    /// Adds this node as a proxy. The caller proposes the `Enter`.
+    pub(super) fn join_as_proxy(&self, target: Target, version: VersionId) -> Arc<LocalSession> {
+        self.add(target, version, |connections| connections.is_proxy = true)
+            .0
+    }
+
+    fn add(
+        &self,
+        target: Target,
+        version: VersionId,
+        add: impl FnOnce(&mut Connections),
+    ) -> (Arc<LocalSession>, Option<u64>) {
         let mut map = self.map.lock();
         let local = map.entry(target.id).or_insert_with(|| {
             Arc::new(LocalSession {
@@ -146,8 +175,8 @@ impl LocalSessions {
             })
         });
         let mut connections = local.connections.lock();
-        connections.clients.push(client);
-        let first = connections.clients.len() == 1;
+        let first = connections.is_empty();
+        add(&mut connections);
         (local.clone(), first.then_some(local.enter_seq))
     }
 
@@ -158,14 +187,33 @@ impl LocalSessions {
         client: ClientConnection,
         broken: bool,
     ) -> Option<(u64, LeaveDetails)> {
+        self.remove(local, broken, |connections| {
+            let at = connections.clients.iter().position(|one| *one == client);
+            at.map(|at| connections.clients.swap_remove(at));
+        })
+    }
+
+    /// As [`Self::leave`], for the proxy. Its client may have been cut off, so it leaves as if its node were lost.
+    pub(super) fn leave_as_proxy(&self, local: &LocalSession) -> Option<(u64, LeaveDetails)> {
+        self.remove(local, true, |connections| {
+            connections.is_proxy = false;
+            connections.is_interrupted = true;
+        })
+    }
+
+    fn remove(
+        &self,
+        local: &LocalSession,
+        broken: bool,
+        remove: impl FnOnce(&mut Connections),
+    ) -> Option<(u64, LeaveDetails)> {
         let mut map = self.map.lock();
         let mut connections = local.connections.lock();
         if broken {
             connections.broken_at = Some(clock::now());
         }
-        let at = connections.clients.iter().position(|one| *one == client);
-        at.map(|at| connections.clients.swap_remove(at));
-        if !connections.clients.is_empty() {
+        remove(&mut connections);
+        if !connections.is_empty() {
             return None;
         }
         map.remove(&local.target.id);

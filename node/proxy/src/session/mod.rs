@@ -4,7 +4,7 @@
 //! [`local`] counts those connections, and [`enter`] and [`leave`] report the first and the last to the directory. [`watch`]
 //! applies the directories' effects, [`end`] ends a session on request, [`endings`] waits for that, and [`explain`] reports what
 //! became of one. [`retry`] decides how long an unresponsive group is waited for, and [`outage`] continues without its quorum.
-//! [`dormant`] handles a session whose worker's grace period has expired.
+//! [`dormant`] handles a session whose worker's grace period has expired, and [`proxy`] one whose node has lost the quorum.
 
 mod ages;
 mod dormant;
@@ -18,6 +18,7 @@ mod local;
 mod open;
 mod outage;
 pub(crate) mod pin;
+mod proxy;
 mod resume;
 mod retry;
 mod service;
@@ -120,6 +121,11 @@ impl Sessions {
             started: clock::now(),
         }));
         sessions.watch_directories();
+        tasks::spawn(
+            tasks::Kind::Critical,
+            "session proxy",
+            sessions.clone().run_proxy(),
+        );
         tasks::spawn(
             tasks::Kind::Critical,
             "name claims",

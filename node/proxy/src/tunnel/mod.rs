@@ -36,6 +36,9 @@ pub(crate) enum TunnelError {
     /// The slot's previous session is finishing a call (H-36), or the sidecar has too many dials. The worker is not to blame.
     #[error("the slot or the sidecar is busy")]
     Busy,
+    /// The sidecar's `--on-end` is still running. The session keeps its slot, and the worker is not to blame.
+    #[error("the worker is still releasing an earlier session")]
+    Releasing,
     /// A gRPC call needs HTTP/2.
     #[error("the worker only supports HTTP/1.1")]
     Http1Only,

@@ -145,7 +145,7 @@ impl Keeper {
                     }
                     Event::Down => waiting = Some(request.until_unresumable().map(Some).boxed()),
                     Event::Move if waiting.is_none() => waiting = Some(request.ask().boxed()),
-                    Event::Move | Event::Overdue => {}
+                    Event::Move | Event::Overdue | Event::InUse => {}
                 },
                 Some(error) = OptionFuture::from(waiting.as_mut()) => {
                     waiting = None;

@@ -147,6 +147,14 @@ impl Upstream {
         self.pool.park(tunnel, chance);
     }
 
+    /// Tells a session's sidecar that it has a client here, on each of its tunnels.
+    pub(crate) fn report_in_use(&self, id: RequestId) {
+        self.pool
+            .tunnels_of(id)
+            .iter()
+            .for_each(|tunnel| tunnel.link.report_in_use());
+    }
+
     /// Closes the tunnels of a session that has ended.
     pub(crate) fn end(&self, id: RequestId, reason: Option<EndReason>) {
         self.pool.end(id, CloseReason::SessionEnded(reason));

@@ -229,6 +229,15 @@ impl Pool {
         });
     }
 
+    /// The open tunnels of a session.
+    pub(super) fn tunnels_of(&self, id: RequestId) -> Vec<Arc<TunnelState>> {
+        self.0
+            .lock()
+            .entries
+            .get(&id)
+            .map_or_else(Vec::new, |entry| entry.open.clone())
+    }
+
     /// The sessions that have a tunnel here.
     pub(super) fn targets(&self) -> Vec<Target> {
         let state = self.0.lock();

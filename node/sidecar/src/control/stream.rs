@@ -318,6 +318,7 @@ impl<K: StreamEvents> Stream<'_, K> {
             self.incarnation
                 .end_and_confirm(id, 0, "gone", self.sender.clone());
         }
+        self.incarnation.lock().occupancy.slots = welcome.slots;
         self.learn(welcome.nodes.unwrap_or_default());
         Box::pin(crate::worker::models::start(
             self.incarnation,
@@ -475,6 +476,9 @@ impl<K: StreamEvents> Stream<'_, K> {
                 self.incarnation.contact().set_grace_ms(ping.grace_ms);
                 self.incarnation.contact().connected_sessions = ping.connected_sessions;
                 self.incarnation.contact().only_worker = ping.only_worker;
+                if ping.slots > 0 {
+                    self.incarnation.lock().occupancy.slots = ping.slots;
+                }
                 self.note_drain(ping.drained);
                 self.incarnation
                     .stalls()
@@ -486,6 +490,7 @@ impl<K: StreamEvents> Stream<'_, K> {
                 let unresponsive = self.incarnation.worker.silence.unresponsive(clock::now());
                 self.send(Message::Pong(Pong {
                     nonce: ping.nonce,
+                    in_use: self.incarnation.in_use.ids(),
                     quorum: self.incarnation.quorums().reach().into(),
                     resumed_tunnels: self.incarnation.counters.tunnels_resumed.get(),
                     canary_passed_ms: self.incarnation.stalls().passed_ms(self.incarnation.age()),

@@ -64,7 +64,7 @@ impl SessionTunnels {
 /// The end of a slot's previous session, which the next session waits for.
 #[derive(Clone, Debug)]
 pub(crate) struct Handover {
-    /// Cancelled when its tunnels are closed and the worker was notified.
+    /// Cancelled when its tunnels are closed.
     done: CancellationToken,
     /// The previous session keeps the slot until its calls have finished.
     finishes: bool,

@@ -16,6 +16,9 @@ use std::sync::Arc;
 /// The error for a session whose slot is still in use by its predecessor.
 const BUSY: &str = "a call of the slot's previous session is still in flight";
 
+/// The error for a session that the worker has no room for yet.
+const RELEASING: &str = "--on-end has not finished for an earlier session";
+
 impl WorkerIncarnation {
     fn try_open(self: &Arc<Self>, open: &OpenTunnel, reply: &Reply) -> Result<(), &'static str> {
         let id = self.addressed(open)?;
@@ -42,12 +45,16 @@ impl WorkerIncarnation {
         tasks::spawn(tasks::Kind::Worker, "sidecar-tunnel", async move {
             let up = Box::pin(dial::dial(&incarnation, &order));
             if let Err(cause) = incarnation.run_tunnel(admitted, &order, up).await {
-                incarnation.counters.dials_failed.add();
-                tracing::warn!(session = %order.id, cause, "cannot open a tunnel");
+                let releasing = cause == RELEASING;
+                if !releasing {
+                    incarnation.counters.dials_failed.add();
+                    tracing::warn!(session = %order.id, cause, "cannot open a tunnel");
+                }
                 let failed = DialFailed {
                     request_id: order.id.to_bytes().to_vec().into(),
                     binding_index: index,
-                    busy: cause == BUSY,
+                    busy: releasing || cause == BUSY,
+                    releasing,
                     cause,
                     ticket: order.ticket,
                 };
@@ -140,6 +147,7 @@ impl WorkerIncarnation {
         };
         let up = match &handover {
             Some(handover) if !handover.over().await => Err(BUSY.to_owned()),
+            _ if !self.await_room(order.id).await => Err(RELEASING.to_owned()),
             _ => abort
                 .run_until_cancelled(up)
                 .await
@@ -190,6 +198,7 @@ fn reject(order: OpenTunnel, cause: &str, busy: bool, reply: &Reply) {
         cause: cause.to_owned(),
         ticket: order.ticket,
         busy,
+        releasing: false,
     };
     let _or_gone = reply.try_send(message(Message::DialFailed(failed)));
 }

@@ -115,5 +115,6 @@ pub(in crate::call) fn for_slot<J: SessionService>(
         unslotted: false,
         eligible: Eligible::All,
         model: None,
+        releasing: Vec::new(),
     }
 }

@@ -9,8 +9,9 @@ use crate::session::local::LeaveDetails;
 use crate::session::service::SpeculativeStream;
 use crate::session::watch::Waiter;
 use crate::timeouts;
-use crate::tunnel::{CallKind, Target, TunnelError};
+use crate::tunnel::{CallKind, Target, Tunnel, TunnelError};
 use crate::upstream::{SpeculativeTunnel, TunnelRequest};
+use pontoon_net::clock;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{NodeBoot, RegionId, RequestId, VersionId};
@@ -180,20 +181,13 @@ impl<'a> OpenGuard<'a> {
     /// Brings up the first tunnel, or ends the session if that fails.
     pub(super) async fn connect(
         &mut self,
-        request: &CallRequest,
+        request: &mut CallRequest,
         target: Target,
         at: NodeBoot,
         envelope_key: Option<EnvelopeKey>,
     ) -> Result<Attempt, Fault> {
         let version = self.version;
-        let port = self.sessions.port();
-        let timeout = port.dial_timeout(target.worker(), timeouts::FIRST_TUNNEL);
-        let first = TunnelRequest::new(request.kind, timeout.min(request.left()));
-        let upstream = &self.sessions.0.upstream;
-        let fault = match upstream
-            .first_tunnel(&target, first, self.speculative.take())
-            .await
-        {
+        let fault = match self.first_tunnel(request, &target).await {
             Ok(tunnel) => {
                 self.waiter = None;
                 tunnel.state.health.mark_new_session();
@@ -217,7 +211,9 @@ impl<'a> OpenGuard<'a> {
                 }
                 Fault::WorkerSpeaksHttp1
             }
-            Err(TunnelError::Busy) => return self.cancel(request, RetryReason::NoSlot).await,
+            Err(TunnelError::Busy | TunnelError::Releasing) => {
+                return self.cancel(request, RetryReason::NoSlot).await;
+            }
             // The caller's deadline came before the worker's, so the worker is not to blame.
             Err(_) if request.left().is_zero() => Fault::NoWorkerInTime,
             Err(error) => {
@@ -231,6 +227,40 @@ impl<'a> OpenGuard<'a> {
         };
         let _or_in_background = self.cancel(request, RetryReason::NoSlot).await;
         Err(fault)
+    }
+
+    /// Dials the first tunnel. While the worker is releasing an earlier session, the open keeps its slot, so that it preempts no
+    /// other, unless another worker has an unused one.
+    async fn first_tunnel(
+        &mut self,
+        request: &mut CallRequest,
+        target: &Target,
+    ) -> Result<Tunnel, TunnelError> {
+        let sessions = self.sessions;
+        let worker = target.binding.worker;
+        loop {
+            let timeout = sessions
+                .port()
+                .dial_timeout(target.worker(), timeouts::FIRST_TUNNEL);
+            let first = TunnelRequest::new(request.kind, timeout.min(request.left()));
+            let dialed = sessions
+                .0
+                .upstream
+                .first_tunnel(target, first, self.speculative.take())
+                .await;
+            if !matches!(dialed, Err(TunnelError::Releasing)) {
+                return dialed;
+            }
+            request.deadline = request.wait_limits.extended(request.deadline, clock::now());
+            if !request.releasing.contains(&worker) {
+                request.releasing.push(worker);
+            }
+            if request.left().is_zero()
+                || !request.is_shared() && sessions.has_unused_slot_elsewhere(request)
+            {
+                return dialed;
+            }
+        }
     }
 
     /// Resets a worker's count of failed tunnels after a success. Three consecutive failures would exclude the worker.

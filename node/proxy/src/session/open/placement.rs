@@ -55,8 +55,8 @@ pub(super) struct Site {
     position: u64,
     /// Its ready workers that are not trusted.
     health: HealthStates,
-    /// Its workers that can't serve the call.
-    http1: BTreeSet<WorkerId>,
+    /// Its workers that can't serve the call, or that are releasing a session while others have unused slots.
+    excluded: BTreeSet<WorkerId>,
 }
 
 /// A rank, the number of its slots, and their worker unless that is any trusted one.
@@ -85,7 +85,7 @@ impl Site {
 
     /// The workers that can't serve the call, or are in such a state.
     fn unusable(&self, is_in: impl Fn(HealthState) -> bool) -> BTreeSet<WorkerId> {
-        &self.workers_in(is_in) | &self.http1
+        &self.workers_in(is_in) | &self.excluded
     }
 
     /// Whether it has a worker that has not failed, or one is restarting after its session.
@@ -120,6 +120,16 @@ impl Site {
         self.unused_slots_except(&self.unusable(|state| !state.is_working()))
     }
 
+    fn has_unused_slot_besides(&self, workers: &[WorkerId]) -> bool {
+        let mut unusable = self.unusable(|state| !state.is_working());
+        unusable.extend(workers.iter().filter(|id| {
+            self.state
+                .worker(**id)
+                .is_some_and(|worker| worker.version == self.version.id)
+        }));
+        self.unused_slots_except(&unusable) > 0
+    }
+
     fn unused_slots_except(&self, workers: &BTreeSet<WorkerId>) -> u32 {
         let theirs: u32 = workers
             .iter()
@@ -133,13 +143,13 @@ impl Site {
     /// Whether an open could get a slot that no named session has.
     fn has_slot_besides_names(&self) -> bool {
         self.state
-            .has_slot_except(self.version.id, &(&self.ranking().failed | &self.http1))
+            .has_slot_except(self.version.id, &(&self.ranking().failed | &self.excluded))
             || self.has_unused_trial()
     }
 
     fn has_unused_trial(&self) -> bool {
         let due = self.workers_in(|state| state == HealthState::TrialDue);
-        due.difference(&self.http1)
+        due.difference(&self.excluded)
             .any(|id| self.state.unused_slots_at(*id) > 0)
     }
 
@@ -148,7 +158,7 @@ impl Site {
         let mut due = self
             .workers_in(|state| state == HealthState::TrialDue)
             .into_iter();
-        due.any(|id| !self.http1.contains(&id) && self.state.free_slots_at(id) > 0)
+        due.any(|id| !self.excluded.contains(&id) && self.state.free_slots_at(id) > 0)
     }
 
     fn add_to(&self, rivals: &mut CandidateFacts) {
@@ -185,7 +195,7 @@ impl Site {
         let untrusted = self
             .health
             .iter()
-            .filter(|(id, _)| !self.http1.contains(id));
+            .filter(|(id, _)| !self.excluded.contains(id));
         let untrusted = untrusted.map(|(id, health)| {
             (
                 Some(*id),
@@ -214,7 +224,7 @@ impl Site {
             group: self.group.clone(),
             version: Arc::clone(&self.version),
             wait,
-            avoid: self.http1.clone(),
+            avoid: self.excluded.clone(),
             ranking: self.ranking(),
             trial,
             keeps_named: false,
@@ -256,14 +266,14 @@ impl Sessions {
                 state,
                 position,
                 health: HealthStates::new(),
-                http1,
+                excluded: http1,
             });
         }
-        if !sites
-            .iter()
-            .any(|site| site.state.has_worker_except(site.version.id, &site.http1))
-        {
-            sites.iter_mut().for_each(|site| site.http1.clear());
+        if !sites.iter().any(|site| {
+            site.state
+                .has_worker_except(site.version.id, &site.excluded)
+        }) {
+            sites.iter_mut().for_each(|site| site.excluded.clear());
         }
         for version in request.versions.iter() {
             for (worker, state) in self.health_states(version.id) {
@@ -273,7 +283,29 @@ impl Sessions {
                 home.map(|site| site.health.insert(worker, state));
             }
         }
+        if !request.releasing.is_empty()
+            && sites
+                .iter()
+                .any(|site| site.has_unused_slot_besides(&request.releasing))
+        {
+            for site in &mut sites {
+                let is_here = |id: &&WorkerId| {
+                    site.state
+                        .worker(**id)
+                        .is_some_and(|worker| worker.version == site.version.id)
+                };
+                site.excluded
+                    .extend(request.releasing.iter().filter(is_here));
+            }
+        }
         sites
+    }
+
+    /// Whether an open could take an unused slot at a worker that it has not found releasing a session.
+    pub(super) fn has_unused_slot_elsewhere(&self, request: &CallRequest) -> bool {
+        self.sites(request)
+            .iter()
+            .any(|site| site.has_unused_slot_besides(&request.releasing))
     }
 
     /// The [`Self::sites`] that have a worker, or all if none has.
@@ -375,7 +407,7 @@ impl Sessions {
         });
         let slots = Vec::from_iter(slots);
         let would_be_misplaced = sites.iter().any(|site| {
-            site.http1
+            site.excluded
                 .iter()
                 .any(|id| site.state.free_slots_at(*id) > 0)
         });
@@ -409,7 +441,7 @@ impl Sessions {
     pub(super) fn has_http2_worker(&self, request: &CallRequest) -> bool {
         self.sites(request)
             .iter()
-            .any(|site| !site.http1.is_empty())
+            .any(|site| !site.excluded.is_empty())
     }
 
     /// Whether the workers of an open are there, and busy rather than failed.

@@ -96,6 +96,10 @@ pub(super) async fn keep(
                 }
                 Reason::Detour
             }
+            Event::InUse => {
+                order.session().inspect(|id| incarnation.in_use.note(*id));
+                continue;
+            }
             // Only nodes open tunnels, so only they receive rejections.
             Event::Rejected(_) => continue,
             Event::Move if redial.is_some() => continue,
