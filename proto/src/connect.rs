@@ -243,6 +243,9 @@ pub const PROBE_TRANSFER: u64 = 128 * 1024;
 /// provokes this rejection to validate the rest without attaching.
 pub const MALFORMED_SESSION: &str = "request_id must have 16 bytes";
 
+/// The remedy if another user's server has the worker's port.
+pub const FOREIGN_LISTENER_ADVICE: &str = "stop that server; to use it instead, run the install line again with its options, or restart a sidecar that was not installed";
+
 /// The beginning of the rejection of a hello with an unknown region. A sidecar keeps trying, because that region's first node may
 /// join later (K-ATT-11).
 pub const NO_REGION: &str = "there is no region";

@@ -25,8 +25,9 @@ use nodes::Nodes;
 use pontoon_ctl::exit::{Code, CommandError};
 use pontoon_net::http1::REQUEST_HEADERS_MAX;
 use pontoon_net::http2::{HEADER_LIST_MAX, STREAM_WINDOW, UNSEEN_RESETS_MAX};
+use pontoon_net::platform;
 use pontoon_net::shutdown::{self, Signals};
-use pontoon_net::socket::{self, TcpListener};
+use pontoon_net::socket::{self, TcpListener, TcpStream};
 use pontoon_net::tasks::{self, Executor, Kind};
 use session::{Client, Session};
 use std::convert::Infallible;
@@ -42,6 +43,9 @@ const CONNECTION_WINDOW: u32 = i32::MAX as u32;
 
 /// The pause after a failed accept, such as at the limit of open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+const OTHER_USER: &str =
+    "this port serves only the user who has started it; --any-user serves the others too";
 
 /// Serves until a signal arrives, and then ends the session. `print` gets a line once clients may connect, and one for each session.
 ///
@@ -80,7 +84,7 @@ pub async fn run(
         session.start(address).await?;
         tokio::select! {
             never = session.keep() => match never {},
-            never = accept(&listeners, &proxy) => match never {},
+            never = accept(&listeners, &proxy, settings.checks_user) => match never {},
         }
     };
     tokio::select! {
@@ -98,7 +102,7 @@ pub async fn run(
     Ok(())
 }
 
-async fn accept(listeners: &[TcpListener], proxy: &Arc<Proxy>) -> Infallible {
+async fn accept(listeners: &[TcpListener], proxy: &Arc<Proxy>, checks_user: bool) -> Infallible {
     let mut server = auto::Builder::new(Executor);
     server
         .http1()
@@ -129,13 +133,19 @@ async fn accept(listeners: &[TcpListener], proxy: &Arc<Proxy>) -> Infallible {
             }
         };
         let _or_closed = socket::keep_alive(&stream);
+        let is_foreign = checks_user && !is_of_own_user(&stream);
         let proxy = proxy.clone();
         let client = Arc::new(Client::default());
         let close = client.close.clone();
-        let service = service_fn(move |request| {
+        let service = service_fn(move |request: http::Request<_>| {
             let proxy = proxy.clone();
             let client = client.clone();
-            async move { proxy.forward(&client, request).await }
+            async move {
+                if is_foreign {
+                    return Ok(guard::Rejection::Forbidden(OTHER_USER).render(request.headers()));
+                }
+                proxy.forward(&client, request).await
+            }
         });
         let connection = server
             .serve_connection_with_upgrades(TokioIo::new(stream), service)
@@ -144,4 +154,11 @@ async fn accept(listeners: &[TcpListener], proxy: &Arc<Proxy>) -> Infallible {
             drop(close.run_until_cancelled(connection).await)
         });
     }
+}
+
+/// Whether a local client belongs to this process's user, or to root (C-LOC-3h).
+fn is_of_own_user(stream: &TcpStream) -> bool {
+    let ends = stream.local_addr().ok().zip(stream.peer_addr().ok());
+    let user = ends.and_then(|(ours, theirs)| platform::peer_user(ours, theirs));
+    user.is_some_and(|user| user == 0 || platform::own_user() == Some(user))
 }

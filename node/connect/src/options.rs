@@ -3,8 +3,8 @@
 use crate::guard::Guard;
 use crate::nodes::Url;
 use http::HeaderValue;
-use pontoon_net::text;
 use pontoon_net::tls::dial::Trust;
+use pontoon_net::{host, platform, text};
 use pontoon_proto::head::{self, FUNCTION_NAME_MAX, SESSION_NAME_MAX};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ pub struct Options {
     /// URLs of the cluster, in order of preference. All addresses of each name are used
     #[arg(required = true, value_name = "URL", value_delimiter = ',')]
     pub urls: Vec<String>,
-    /// Local port, or IP:PORT. Every user of this machine can call it
+    /// Local port, or IP:PORT. On Linux, only your user and root can call a loopback port
     #[arg(long, value_name = "[IP:]PORT", default_value = "0")]
     pub listen: String,
     /// Name or id of the function [default: the key's only one, or that of each call's model]
@@ -41,6 +41,9 @@ pub struct Options {
     /// Allow listening beyond loopback, where anyone can use the credential, and http:// URLs beyond loopback
     #[arg(long)]
     pub insecure: bool,
+    /// Serve all users of this machine, who then call with your credential
+    #[arg(long)]
+    pub any_user: bool,
 }
 
 /// Validated options.
@@ -51,6 +54,8 @@ pub(crate) struct Settings {
     pub(crate) listen: SocketAddr,
     /// Only a port was given.
     pub(crate) is_localhost: bool,
+    /// Only this process's user and root are served.
+    pub(crate) checks_user: bool,
     pub(crate) identity: Identity,
     pub(crate) guard: Guard,
 }
@@ -98,6 +103,10 @@ impl Options {
             trust: trust.transpose().map_err(|problem| problem.0)?,
             listen,
             is_localhost: port.is_ok(),
+            checks_user: listen.ip().is_loopback()
+                && !self.any_user
+                && !platform::is_portable()
+                && !host::is_simulated(),
             guard: Guard {
                 hosts: self.allow_host,
                 allows_any_address: !listen.ip().is_loopback(),

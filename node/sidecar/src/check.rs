@@ -3,24 +3,19 @@
 //! It connects as a sidecar does, but never attaches.
 
 use super::Stop;
+use super::control::trial_hello;
 use super::options::Settings;
 use super::transport::{ConnectError, ConnectOptions, Framing, Probed, Step, TIMED_OUT};
 use super::worker::detected::Detected;
 use super::worker::health::{LastReceived, WorkerState};
 use super::worker::identity::{Identity, Platform};
 use super::worker::{forwarder, host, http};
-use futures::stream::{self, StreamExt as _};
+use pontoon_net::clock;
 use pontoon_net::discovery::address::Address;
 use pontoon_net::socket::{self, TcpStream};
 use pontoon_net::tls::Stream;
-use pontoon_net::{clock, grpc, random};
 use pontoon_proto::connect::{MALFORMED_SESSION, PROBE_TRANSFER, WorkerProtocol, printable};
-use pontoon_proto::id::WorkerId;
 use pontoon_proto::worker::refused::Reason;
-use pontoon_proto::worker::worker_client::WorkerClient;
-use pontoon_proto::worker::{
-    HeldSession, Hello, Refused, SidecarMessage, node_message, sidecar_message,
-};
 use std::fmt::Display;
 use std::io;
 use std::time::Duration;
@@ -283,7 +278,11 @@ impl Check<'_> {
 
     async fn key(&mut self, address: &str) -> Result<(), FailedStep> {
         // The handshake may time out once, and then be retried in its short form.
-        let rejection = timed(3 * STEP_TIMEOUT, self.provoke_rejection(address)).await;
+        let rejection = timed(
+            3 * STEP_TIMEOUT,
+            trial_hello::send(self.settings, address, String::new()),
+        )
+        .await;
         let rejection = rejection.map_err(|error| {
             let advice = "the control stream failed: check that the nodes are ready, and that load balancers forward TCP unchanged";
             FailedStep::new("key", printable(&error.to_string()), advice)
@@ -312,52 +311,6 @@ impl Check<'_> {
             code,
             ..FailedStep::new("key", printable(&rejection.text), advice)
         })
-    }
-
-    /// Sends a hello that a node rejects with [`MALFORMED_SESSION`] if everything else in it is valid.
-    async fn provoke_rejection(&self, address: &str) -> io::Result<Refused> {
-        let settings = self.settings;
-        let options = ConnectOptions {
-            http2: true,
-            ..ConnectOptions::new(STEP_TIMEOUT)
-        };
-        let stream = settings.transport.connect(address, options).await?;
-        let channel = grpc::channel(stream, &settings.transport.authority(address), |endpoint| {
-            endpoint
-        })
-        .await;
-        let hello = Hello {
-            worker_id: WorkerId::from_random(random::bytes())
-                .to_bytes()
-                .to_vec()
-                .into(),
-            version_id: settings
-                .version
-                .iter()
-                .flat_map(|version| version.to_bytes())
-                .collect(),
-            region: settings.region.clone(),
-            build: env!("CARGO_PKG_VERSION").to_owned(),
-            stateless: !settings.recycle,
-            held: vec![HeldSession::default()],
-            ..Hello::default()
-        };
-        let message = Some(sidecar_message::Message::Hello(hello));
-        let mut request = tonic::Request::new(
-            stream::iter([SidecarMessage { message }]).chain(stream::pending()),
-        );
-        let bearer = format!("Bearer {}", settings.key.0).parse();
-        request
-            .metadata_mut()
-            .insert("authorization", bearer.map_err(io::Error::other)?);
-        let failed = |status: tonic::Status| io::Error::other(status.message());
-        let mut client = WorkerClient::new(channel.map_err(io::Error::other)?);
-        let mut responses = client.attach(request).await.map_err(failed)?.into_inner();
-        let first = responses.message().await.map_err(failed)?;
-        match first.and_then(|first| first.message) {
-            Some(node_message::Message::Refused(rejection)) => Ok(rejection),
-            _ => Err(io::Error::other("an unexpected response")),
-        }
     }
 
     async fn transfer(&self, address: &str) -> Result<(), FailedStep> {

@@ -119,6 +119,8 @@ pub(super) struct State {
     pub(super) tickets: BTreeSet<String>,
     /// The worker's identity as of the last health check.
     identity: Identity,
+    /// The parent of the worker's processes has accepted a connection itself.
+    parent_accepts: bool,
     /// Speculative calls, which arrive through another node than their entry node.
     attempts: Attempts,
     /// The relation to a predecessor, until the first welcome.
@@ -219,7 +221,13 @@ impl WorkerIncarnation {
     pub(super) fn processes(&self, id: RequestId) -> (Vec<u32>, Option<u32>) {
         let state = self.lock();
         let of = state.held.get(&id).and_then(|held| held.process);
-        (state.identity.acceptors().to_vec(), of)
+        (state.identity.candidates(), of)
+    }
+
+    /// Whether several processes are known to accept connections.
+    pub(super) fn has_several_acceptors(&self) -> bool {
+        let state = self.lock();
+        state.parent_accepts || state.identity.acceptors().len() > 1
     }
 
     /// Records a session's connection to the worker, and returns whether it is the first.
@@ -235,6 +243,7 @@ impl WorkerIncarnation {
     /// recorded.
     pub(super) fn settle(&self, id: RequestId, process: u32) -> u32 {
         let mut state = self.lock();
+        state.parent_accepts |= !state.identity.acceptors().contains(&process);
         let held = state.held.get_mut(&id);
         held.map_or(process, |held| *held.process.get_or_insert(process))
     }
@@ -243,6 +252,7 @@ impl WorkerIncarnation {
     /// another process would serve them without their state. Returns the cause of death if the only process has exited.
     pub(super) fn follow_processes(self: &Arc<Self>, identity: &Identity) -> Option<String> {
         let now = identity.acceptors();
+        let candidates = identity.candidates();
         let lost: Vec<(RequestId, u64)> = {
             let mut state = self.lock();
             let before = std::mem::replace(&mut state.identity, identity.clone());
@@ -253,7 +263,8 @@ impl WorkerIncarnation {
                 return Some(format!("the worker's process {only} has exited"));
             }
             let process = |id: &RequestId| state.held.get(id).and_then(|held| held.process);
-            let gone = |id: &RequestId| process(id).is_some_and(|process| !now.contains(&process));
+            let gone =
+                |id: &RequestId| process(id).is_some_and(|process| !candidates.contains(&process));
             let carried = state.slots.sessions();
             let lost = carried.filter(|(id, ..)| gone(id));
             lost.map(|(id, _, fence)| (id, fence.index)).collect()

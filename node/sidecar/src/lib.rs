@@ -74,6 +74,9 @@ const NOT_SERVING: &str = "the worker is running, but its health check reports t
 /// How often waiting for the worker is logged while the cause stays the same.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
+/// How often the nodes are reminded of another user's listener on the worker's port.
+const REPORT_EVERY: Duration = Duration::from_secs(20);
+
 /// Why the sidecar stopped without a signal.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
@@ -352,7 +355,7 @@ async fn run_incarnations(
 async fn start_worker(
     child: &mut Child,
     probe: &mut Probe,
-    settings: &Settings,
+    settings: &Arc<Settings>,
 ) -> Result<bool, Stop> {
     loop {
         child.start(settings).await?;
@@ -496,11 +499,12 @@ fn refused(reason: Reason, text: &str) -> Stop {
 }
 
 /// Waits until the worker is healthy; returns whether it accepts new sessions.
-async fn healthy(probe: &mut Probe, settings: &Settings) -> Result<bool, Stop> {
+async fn healthy(probe: &mut Probe, settings: &Arc<Settings>) -> Result<bool, Stop> {
     let started = clock::now();
     let log = RepeatFilter::every(LOG_EVERY);
+    let reports = RepeatFilter::every(REPORT_EVERY);
     loop {
-        let cause = match probe.check().await {
+        let mut cause = match probe.check().await {
             WorkerState::Alive { serving } => match port::of_another_sidecar(settings) {
                 None => return Ok(serving),
                 Some(cause) => {
@@ -516,6 +520,17 @@ async fn healthy(probe: &mut Probe, settings: &Settings) -> Result<bool, Stop> {
                 cause
             }
         };
+        if let Some(listener) = port::foreign_listener(settings) {
+            cause = format!(
+                "{listener}, who may not serve: {}",
+                pontoon_proto::connect::FOREIGN_LISTENER_ADVICE
+            );
+            if reports.is_new("listener", &listener) {
+                let report =
+                    control::trial_hello::report_foreign_listener(Arc::clone(settings), listener);
+                tasks::spawn(tasks::Kind::Worker, "sidecar-report", report);
+            }
+        }
         let waited = started.elapsed();
         if settings.worker_wait.is_some_and(|most| waited >= most) {
             return Err(Stop {

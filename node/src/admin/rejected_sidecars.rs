@@ -1,6 +1,7 @@
 //! Words this node's notes about the sidecars that it has rejected (O-WRN-10b).
 
 use pontoon_ctl::findings::Kind;
+use pontoon_proto::connect::FOREIGN_LISTENER_ADVICE;
 use pontoon_proto::peer;
 use pontoon_proxy::health::RejectedFor;
 use pontoon_proxy::peer::Peers;
@@ -36,13 +37,18 @@ fn note(host: String, reason: &RejectedFor) -> peer::Warning {
     let (kind, cause, cure) = match reason {
         RejectedFor::ExpiredKey(key) => (
             Kind::Expiry,
-            format!("its key {key} has expired"),
+            format!("was rejected, because its key {key} has expired"),
             NEW_TOKEN,
         ),
         RejectedFor::OldBuild(build) => (
             Kind::Attachment,
-            format!("its version {build} is older than {MIN_SIDECAR}"),
+            format!("was rejected, because its version {build} is older than {MIN_SIDECAR}"),
             UPGRADE_SIDECAR,
+        ),
+        RejectedFor::ForeignListener(listener) => (
+            Kind::Attachment,
+            format!("serves no calls, because {listener}, who may not serve"),
+            FOREIGN_LISTENER_ADVICE,
         ),
     };
     let machine = if host.is_empty() {
@@ -51,7 +57,7 @@ fn note(host: String, reason: &RejectedFor) -> peer::Warning {
         &host
     };
     peer::Warning {
-        what: format!("a sidecar on {machine} was rejected, because {cause}"),
+        what: format!("a sidecar on {machine} {cause}"),
         cure: cure.to_owned(),
         kind: kind.into(),
         subject: host,

@@ -160,6 +160,9 @@ pub struct Hello {
     /// The address of its server on that machine, as in --worker.
     #[prost(string, tag = "27")]
     pub server: ::prost::alloc::string::String,
+    /// In a hello that is meant to be rejected: the worker's address, and the other user who listens there.
+    #[prost(string, tag = "28")]
+    pub foreign_listener: ::prost::alloc::string::String,
 }
 /// A session that occupies one of the sidecar's slots.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

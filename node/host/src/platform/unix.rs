@@ -145,3 +145,8 @@ pub fn unix_listener_user(path: &Path) -> Option<u32> {
     std::os::unix::net::UnixStream::connect(path).ok()?;
     Some(path.metadata().ok()?.uid())
 }
+
+/// The user of the server at the other end of a Unix socket.
+pub fn unix_peer_user(stream: &UnixStream) -> Option<u32> {
+    Some(stream.peer_cred().ok()?.uid())
+}

@@ -177,3 +177,8 @@ pub async fn connect_unix(_path: &Path) -> io::Result<UnixStream> {
 pub fn unix_listener_user(_path: &Path) -> Option<u32> {
     None
 }
+
+/// There are no Unix sockets.
+pub fn unix_peer_user(_stream: &UnixStream) -> Option<u32> {
+    None
+}

@@ -1,4 +1,4 @@
-//! Remembers the sidecars that this node has rejected for an expired key or an old build, until their hosts attach again (O-WRN-10b).
+//! Remembers the sidecars that this node has rejected for a reason that needs their operator, until their hosts attach again (O-WRN-10b).
 
 use parking_lot::Mutex;
 use pontoon_net::clock;
@@ -9,6 +9,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// A sidecar repeats the report of another user's listener every 20 s.
+const REPORT_KEPT_FOR: Duration = Duration::from_secs(60);
 
 /// The maximum number of hosts. Each is a note in every ping.
 const HOSTS_MAX: usize = 16;
@@ -24,6 +27,8 @@ pub enum RejectedFor {
     ExpiredKey(KeyId),
     /// The sidecar has this version, which is not served.
     OldBuild(String),
+    /// The sidecar has reported that another user's server has its worker's port, in these words.
+    ForeignListener(String),
 }
 
 #[derive(Debug)]
@@ -34,11 +39,18 @@ struct Rejection {
     earlier_workers: Option<BTreeSet<WorkerId>>,
 }
 
+impl Rejection {
+    fn is_current(&self) -> bool {
+        let is_report = matches!(self.reason, RejectedFor::ForeignListener(_));
+        self.at.elapsed() < if is_report { REPORT_KEPT_FOR } else { KEPT_FOR }
+    }
+}
+
 impl RejectedSidecars {
     /// Returns whether the rejection is new.
     pub(crate) fn reject(&self, host: &str, reason: RejectedFor) -> bool {
         let mut hosts = self.0.lock();
-        hosts.retain(|_, one| one.at.elapsed() < KEPT_FOR);
+        hosts.retain(|_, one| one.is_current());
         let rejection = Rejection {
             reason: reason.clone(),
             at: clock::now(),
@@ -63,7 +75,7 @@ impl RejectedSidecars {
         hosts.retain(|host, one| {
             let workers = workers_of(host);
             let earlier = one.earlier_workers.get_or_insert_with(|| workers.clone());
-            one.at.elapsed() < KEPT_FOR && workers.is_subset(earlier)
+            workers.is_subset(earlier) && one.is_current()
         });
         hosts
             .iter()

@@ -232,10 +232,14 @@ async fn authenticate(
         None => shown(&hello.name),
     };
     let build = shown(&hello.build);
+    let foreign_listener = connect::printable(&hello.foreign_listener);
     let accepted = accept_hello(directories, &port.identity.name, hello, grant).await;
     let rejected = port.health.rejected_sidecars();
     match &accepted {
         Ok(_) if grant.key_valid => rejected.attach(&host),
+        Err(_) if grant.key_valid && !foreign_listener.is_empty() => {
+            rejected.reject(&host, RejectedFor::ForeignListener(foreign_listener));
+        }
         Err((Reason::Key, _))
             if grant.key_expired && rejected.reject(&host, RejectedFor::ExpiredKey(grant.key)) =>
         {

@@ -15,3 +15,4 @@ pub(crate) mod stalls;
 pub(crate) mod status;
 pub(crate) mod stream;
 mod survey;
+pub(crate) mod trial_hello;

@@ -221,6 +221,7 @@ async fn attach<'a>(
         succession: succession.into(),
         server: settings.worker.to_string(),
         host: pontoon_net::platform::host_name(),
+        foreign_listener: String::new(),
     };
     let _room = sender.try_send(message(Message::Hello(hello)));
     let mut request = Request::new(ReceiverStream::new(receiver));

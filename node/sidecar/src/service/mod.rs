@@ -25,11 +25,12 @@ type Variables = BTreeMap<String, String>;
 const ORIGIN: &str = "PONTOON_INSTALL_URL";
 
 /// The variables that the sidecar itself needs.
-const OF_SIDECAR: [&str; 13] = [
+const OF_SIDECAR: [&str; 14] = [
     "PATH",
     TOKEN_VARIABLE,
     KEY_VARIABLE,
     ORIGIN,
+    crate::worker::users::VARIABLE,
     "PONTOON_CA_FILE",
     "PONTOON_DNS",
     "SSL_CERT_FILE",

@@ -30,6 +30,7 @@ pub(crate) mod silence;
 #[cfg_attr(windows, path = "no_supervisor.rs")]
 pub(crate) mod supervisor;
 pub mod target;
+pub(crate) mod users;
 
 /// Set in the environment of a canary, whose start is not logged.
 const CANARY_VARIABLE: &str = "PONTOON_CANARY";

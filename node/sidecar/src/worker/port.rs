@@ -79,6 +79,15 @@ pub(crate) fn of_another_sidecar(settings: &Settings) -> Option<String> {
     })
 }
 
+/// Describes the listener of the worker's main port, if that is rejected for its user (K-USR-1).
+pub(crate) fn foreign_listener(settings: &Settings) -> Option<String> {
+    let user = settings.worker.users.rejected()?;
+    Some(format!(
+        "the server at {} belongs to user {user}",
+        settings.worker
+    ))
+}
+
 fn of_another_user(port: &Target) -> Option<String> {
     other_user(port).map(|user| taken(port, &format!("a server of user {user}")))
 }

@@ -2,6 +2,7 @@
 
 use super::backlog::Backlog;
 use super::identity::{Platform, listener};
+use super::users::ServerUsers;
 use crate::credentials::ServerKey;
 use parking_lot::Mutex;
 use pontoon_net::discovery::{self, address::Address};
@@ -28,6 +29,7 @@ pub struct Target {
     /// The `Host` of requests that the sidecar makes itself.
     host: String,
     pub(crate) server_key: Option<ServerKey>,
+    pub(crate) users: Arc<ServerUsers>,
     backlog: Arc<Backlog>,
     listing: Arc<Mutex<Listing>>,
 }
@@ -89,6 +91,7 @@ impl Target {
             host: host.unwrap_or(own).to_owned(),
             endpoint,
             server_key: None,
+            users: Arc::new(ServerUsers::recorded()),
             backlog: Arc::default(),
             listing: Arc::default(),
         })
@@ -116,12 +119,13 @@ impl Target {
             .await
     }
 
-    /// Connects without TLS.
+    /// Connects without TLS. A server of another user counts as a closed port.
     pub(super) async fn connect(
         &self,
         within: Duration,
     ) -> io::Result<Either<TcpStream, UnixStream>> {
-        match &self.endpoint {
+        self.users.check_again()?;
+        let connection = match &self.endpoint {
             Endpoint::Tcp(address) | Endpoint::Tls(address, ..) => {
                 socket::dial(address, within).await.map(Either::Left)
             }
@@ -132,7 +136,9 @@ impl Target {
                 }
                 connected => connected.map(Either::Right),
             },
-        }
+        }?;
+        self.users.check(&connection)?;
+        Ok(connection)
     }
 
     /// Adds TLS, if the worker has it.
@@ -245,6 +251,24 @@ impl Target {
                 .filter_map(platform::socket_user)
                 .collect(),
         }
+    }
+
+    /// The listening sockets at each of its local addresses.
+    #[cfg(unix)]
+    pub(crate) fn sockets_by_address(&self) -> Vec<BTreeSet<u64>> {
+        let own = self.sockets().unwrap_or_default();
+        let port = self
+            .address()
+            .and_then(|address| address.rsplit_once(':')?.1.parse().ok());
+        let mut all = std::collections::BTreeMap::<_, BTreeSet<u64>>::new();
+        for (ip, inode) in port
+            .into_iter()
+            .flat_map(socket::listeners)
+            .filter(|(_, inode)| own.contains(inode))
+        {
+            all.entry(ip).or_default().insert(inode);
+        }
+        all.into_values().collect()
     }
 
     /// Whether it has TLS.

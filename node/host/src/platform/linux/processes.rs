@@ -5,6 +5,7 @@ use rustix::process::{
     set_child_subreaper, set_dumpable_behavior, set_parent_process_death_signal,
 };
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};
@@ -52,6 +53,11 @@ pub fn process_user(pid: u32) -> Option<u32> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let users = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
     users.split_whitespace().next()?.parse().ok()
+}
+
+/// The user who may list a process's open files. That is root if the process has changed its user.
+pub fn inspecting_user(pid: u32) -> Option<u32> {
+    Some(fs::metadata(format!("/proc/{pid}/fd")).ok()?.uid())
 }
 
 /// Identifies a process across machines and reboots: the boot id, the PID namespace, the PID and its start time.

@@ -32,7 +32,7 @@ const IPV6: u8 = 10;
 /// The state of a socket that listens.
 const LISTENS: u8 = 10;
 
-/// The offsets of a message's length and type, and of the socket's family, state, port, address and inode. A header of
+/// The offsets of a message's length and type, and of the socket's family, state, port, address, user and inode. A header of
 /// 16 bytes comes first, then family, state, timer and retransmissions (4), the addresses (48), expiry, both queues and
 /// the user (16).
 const LENGTH: Range<usize> = 0..4;
@@ -41,6 +41,7 @@ const FAMILY: usize = 16;
 const STATE: usize = 17;
 const PORT: Range<usize> = 20..22;
 const ADDRESS: Range<usize> = 24..40;
+const USER: Range<usize> = 80..84;
 const INODE: Range<usize> = 84..88;
 
 /// The attribute INET_DIAG_INFO, which is a `tcp_info`. Attributes follow the inode.
@@ -75,6 +76,17 @@ pub(super) fn connected(from: SocketAddr, to: SocketAddr) -> Result<Option<u64>,
     let mut buffer = [0; 512];
     let response = lookup([from, to], 0, &mut buffer)?;
     Ok(response.and_then(inode))
+}
+
+/// The user of the socket that is connected from one address to another, or else of the listener at `from`. `None` if no process has it.
+///
+/// # Errors
+///
+/// As [`connected`].
+pub(super) fn user(from: SocketAddr, to: SocketAddr) -> Result<Option<u32>, Errno> {
+    let mut buffer = [0; 512];
+    let response = lookup_any([from, to], 0, &mut buffer)?;
+    Ok(inode(response).and_then(|_| number(response, USER)))
 }
 
 /// The state of the peer of the socket that is connected from one address to another.
@@ -112,6 +124,12 @@ fn lookup(
     extensions: u8,
     buffer: &mut [u8],
 ) -> Result<Option<&[u8]>, Errno> {
+    let response = lookup_any(ends, extensions, buffer)?;
+    Ok(Some(response).filter(|_| response.get(STATE) != Some(&LISTENS)))
+}
+
+/// As [`lookup`], but without such a connection it returns the listener at the first address.
+fn lookup_any(ends: [SocketAddr; 2], extensions: u8, buffer: &mut [u8]) -> Result<&[u8], Errno> {
     let family = if ends[0].is_ipv4() { IPV4 } else { IPV6 };
     let any_state = u32::MAX.to_ne_bytes();
     let kernel = ask(
@@ -125,8 +143,7 @@ fn lookup(
     if kind(response) != Some(BY_FAMILY) {
         return Err(Errno::NOENT);
     }
-    // Without such a connection, the kernel returns the listener at `from`.
-    Ok(Some(response).filter(|_| response.get(STATE) != Some(&LISTENS)))
+    Ok(response)
 }
 
 /// The sockets that listen on a port: the address and the inode of each.

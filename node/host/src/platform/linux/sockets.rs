@@ -29,6 +29,22 @@ pub fn peer_state(ours: SocketAddr, theirs: SocketAddr) -> Option<PeerState> {
     sock_diag::peer_state(ours, theirs)
 }
 
+/// The user of the listener that gets the connections to a local address.
+pub fn listener_user(address: SocketAddr) -> Option<u32> {
+    sock_diag::user(address, SocketAddr::new(address.ip(), 0)).unwrap_or_else(|_| {
+        let mut all = listeners(address.port()).into_iter();
+        let (_, inode) = all.rfind(|(ip, _)| ip.is_unspecified() || *ip == address.ip())?;
+        socket_user(inode)
+    })
+}
+
+/// The user of the process at the other end of a local connection; `None` if that has closed it, or has not accepted it yet.
+pub fn peer_user(ours: SocketAddr, theirs: SocketAddr) -> Option<u32> {
+    // The kernel would otherwise return a listener on the peer's port.
+    let inode = accepted_socket(ours, theirs)?;
+    sock_diag::user(theirs, ours).unwrap_or_else(|_| socket_user(inode))
+}
+
 /// The user who has created a TCP socket. Reads the slow tables.
 pub fn socket_user(inode: u64) -> Option<u32> {
     let user = |line: &str| {

@@ -44,6 +44,16 @@ pub fn socket_user(_inode: u64) -> Option<u32> {
     None
 }
 
+/// No sockets are visible.
+pub fn listener_user(_address: SocketAddr) -> Option<u32> {
+    None
+}
+
+/// No sockets are visible.
+pub fn peer_user(_ours: SocketAddr, _theirs: SocketAddr) -> Option<u32> {
+    None
+}
+
 /// Not available.
 pub fn peer_state(_ours: SocketAddr, _theirs: SocketAddr) -> Option<crate::platform::PeerState> {
     None

@@ -1,11 +1,12 @@
 //! Manages the systemd service of a sidecar (K-OPS-3).
 //!
-//! An installation selects its `user` and `variables`, checks them, and then has `activate` start the new `unit`
+//! An installation inspects the `server`, selects its `user` and `variables`, checks them, and then has `activate` start the new `unit`
 //! with its `environment`. Each service has
 //! its own copy of the binary, so that an upgrade changes no other sidecar.
 
 mod activate;
 mod environment;
+mod server;
 mod unit;
 mod user;
 mod variables;
@@ -16,6 +17,7 @@ use super::{
 };
 use crate::credentials::{KEY_VARIABLE, TOKEN_VARIABLE, read_token};
 use crate::worker::first_start::SERVICE_VARIABLE;
+use crate::worker::users;
 use crate::{Options, Stop, check};
 use activate::{ServiceFiles, is_listening};
 use clap::{Args as _, FromArgMatches as _};
@@ -243,7 +245,20 @@ pub(crate) fn install(options: Options) -> Result<(), Stop> {
             "--env is for a worker that the sidecar runs: append `-- COMMAND`, or omit it",
         ));
     }
-    let user = User::of(options.user.as_deref())?;
+    variables.insert(users::VARIABLE.to_owned(), server::users(&options, &all));
+    let service = Service::for_installation(&options);
+    let user = match &options.user {
+        Some(name) => User::of(Some(name))?,
+        None => {
+            let mut checked = service
+                .plan()
+                .map(|(plan, _)| plan.variables)
+                .unwrap_or_default();
+            checked.extend(variables.clone());
+            server::needed_user(&options, &arguments, &checked)?
+                .map_or_else(|| User::of(None), Ok)?
+        }
+    };
     if !options.command.is_empty() {
         let selection = variables::of_worker(&all, &options.env, |path| user.can_use(path))?;
         if !selection.passed.is_empty() {
@@ -260,7 +275,6 @@ pub(crate) fn install(options: Options) -> Result<(), Stop> {
         }
         variables.extend(selection.passed);
     }
-    let service = Service::for_installation(&options);
     let environment = renew_environment(&service, &mut variables);
     let plan = Plan {
         arguments,
@@ -277,7 +291,13 @@ fn renew_environment(service: &Service, variables: &mut Variables) -> Vec<u8> {
         .installed_texts()
         .map(|texts| texts.environment)
         .unwrap_or_default();
-    let internal = [TOKEN_VARIABLE, KEY_VARIABLE, ORIGIN, SERVICE_VARIABLE];
+    let internal = [
+        TOKEN_VARIABLE,
+        KEY_VARIABLE,
+        ORIGIN,
+        SERVICE_VARIABLE,
+        users::VARIABLE,
+    ];
     let renewal = environment::renew(&mut file, variables, &internal);
     for (names, fate) in [
         (renewal.kept, "kept"),

@@ -327,7 +327,8 @@ async fn dial_process(
         let Some(socket) = target::tcp(&stream) else {
             return Ok(stream);
         };
-        let Some(process) = accepted_by(socket, processes, wanted.is_none()).await else {
+        let may_wait = wanted.is_none() || !incarnation.has_several_acceptors();
+        let Some(process) = accepted_by(socket, processes, may_wait).await else {
             return Ok(stream);
         };
         let has_it = incarnation.settle(id, process);

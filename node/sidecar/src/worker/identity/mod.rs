@@ -60,6 +60,8 @@ pub(crate) enum Identity {
         owners: Vec<u32>,
         /// Those of them that accept connections.
         acceptors: Vec<u32>,
+        /// The parents of those, which may do so too.
+        parents: Vec<u32>,
     },
 }
 
@@ -116,11 +118,15 @@ impl Identity {
             (_, None) => Self::Port,
             (_, Some(ids)) if platform != Platform::Linux => Self::ProcessIds(ids),
             (_, Some(sockets)) if owners.is_empty() => Self::Listeners(sockets),
-            (_, Some(sockets)) => Self::Processes {
-                sockets,
-                owners: owners.to_vec(),
-                acceptors: processes::acceptors(owners),
-            },
+            (_, Some(sockets)) => {
+                let acceptors = processes::acceptors(owners);
+                Self::Processes {
+                    sockets,
+                    owners: owners.to_vec(),
+                    parents: processes::parents(owners, &acceptors),
+                    acceptors,
+                }
+            }
         }
     }
 
@@ -198,6 +204,16 @@ impl Identity {
         }
     }
 
+    /// The visible processes that may get a session.
+    pub(crate) fn candidates(&self) -> Vec<u32> {
+        match self {
+            Self::Processes {
+                acceptors, parents, ..
+            } => [&acceptors[..], parents].concat(),
+            _ => Vec::new(),
+        }
+    }
+
     /// The visible processes that accept connections.
     pub(crate) fn acceptors(&self) -> &[u32] {
         match self {
@@ -214,6 +230,7 @@ mod tests {
 
     fn processes(acceptors: &[u32]) -> Identity {
         Identity::Processes {
+            parents: Vec::new(),
             sockets: [1].into(),
             owners: acceptors.to_vec(),
             acceptors: acceptors.to_vec(),

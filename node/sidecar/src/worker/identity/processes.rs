@@ -73,7 +73,7 @@ impl Owners {
 
 /// The visible processes that have one of these sockets open, sorted. `known` are the previous owners: all processes
 /// are scanned only if none of them or their children is left.
-fn owners(sockets: &BTreeSet<u64>, known: &[u32]) -> Vec<u32> {
+pub(crate) fn owners(sockets: &BTreeSet<u64>, known: &[u32]) -> Vec<u32> {
     if let Some(network) = simulated::network() {
         return Vec::from_iter(sockets.iter().filter_map(|one| network.process_of(*one)));
     }
@@ -92,9 +92,9 @@ fn owners(sockets: &BTreeSet<u64>, known: &[u32]) -> Vec<u32> {
     owners
 }
 
-/// The server's processes that accept connections. A parent leaves that to its children. Its grandchildren have merely
+/// The server's processes that accept connections. A parent usually leaves that to its children. Its grandchildren have merely
 /// inherited the socket, and accept nothing.
-pub(super) fn acceptors(owners: &[u32]) -> Vec<u32> {
+pub(crate) fn acceptors(owners: &[u32]) -> Vec<u32> {
     if owners.len() < 2 {
         return owners.to_vec();
     }
@@ -112,6 +112,14 @@ pub(super) fn acceptors(owners: &[u32]) -> Vec<u32> {
     } else {
         accepting
     }
+}
+
+/// Those of `owners` that have started one of `acceptors`. Such a parent may accept connections too.
+pub(super) fn parents(owners: &[u32], acceptors: &[u32]) -> Vec<u32> {
+    let is_parent = |pid: &u32| {
+        !acceptors.contains(pid) && children(*pid).iter().any(|child| acceptors.contains(child))
+    };
+    owners.iter().copied().filter(is_parent).collect()
 }
 
 /// A text that no other process has, on any machine or after a reboot.

@@ -65,6 +65,11 @@ fn varied() -> Catalog {
             keys: None,
             actor: String::new(),
         },
+        Command::SetTrustManage {
+            party: TrustedParty::Account("nca-1".to_owned()),
+            may_manage: true,
+            actor: String::new(),
+        },
         Command::SetIncarnation(Incarnation {
             id: [9; 16],
             unix_ms: 1_800_000_000_000,
@@ -138,6 +143,7 @@ fn a_bit_in_any_record_changes_the_state_hash() {
         models,
         allowed,
         acme,
+        managing,
     } = state.records.clone();
     planted_all!(&state, tenants, keys, functions, versions, regions, nodes);
     for (place, record) in audit.iter().enumerate() {
@@ -170,6 +176,12 @@ fn a_bit_in_any_record_changes_the_state_hash() {
         planted(&state, "shares", wrong, |other, one| {
             other.shares.remove(function, (), guest);
             other.shares.insert(one.0, (), one.1);
+        });
+    }
+    for party in managing {
+        planted(&state, "managing", flipped(&party), |other, one| {
+            other.managing.remove(&party);
+            other.managing.insert(one);
         });
     }
     for (setting, value) in more {
