@@ -1,11 +1,12 @@
-//! Finds out whether the cluster can store the safe defaults of new records, and words the consequences if it can't (O-UPG-6).
+//! Finds out whether the cluster can store the safe defaults of new records, and words the consequences if it can't (O-UPG-2).
 
 use super::args::ApiArgs;
 use super::client::Client;
 use super::exit::CommandError;
 use super::reply::{into_reply, note};
+use super::version_flags::Policy;
 use pontoon_net::clock;
-use pontoon_proto::admin::GetClusterRequest;
+use pontoon_proto::admin::{GetClusterRequest, VersionPolicy};
 use pontoon_proto::format::SAFE_DEFAULTS_FORMAT;
 use std::time::Duration;
 
@@ -51,4 +52,16 @@ pub(super) async fn can_store(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// The settings of a version that copies no other.
+pub(super) async fn policy(
+    api: &ApiArgs,
+    client: &mut Client,
+    flags: &Policy,
+) -> Result<VersionPolicy, CommandError> {
+    let given = flags.message();
+    let safe = flags.safe_message();
+    let is_safe = safe != given && can_store(api, client, VERSION_IS_SHARED).await?;
+    Ok(if is_safe { safe } else { given })
 }

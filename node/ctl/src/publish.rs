@@ -112,7 +112,7 @@ async fn version(
             function_id: function.id.clone(),
             id,
             name: "v1".to_owned(),
-            policy: Some(policy.with_defaults(api, client).await?),
+            policy: Some(super::defaults::policy(api, client, &policy).await?),
         };
         return into_reply(api, client.create_version(request).await);
     }

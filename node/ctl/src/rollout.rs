@@ -42,7 +42,7 @@ pub(super) async fn create(
         }
     };
     let Some(source) = source else {
-        request.policy = Some(flags.with_defaults(api, client).await?);
+        request.policy = Some(super::defaults::policy(api, client, flags).await?);
         return into_reply(api, client.create_version(request).await);
     };
     if from.is_none() {

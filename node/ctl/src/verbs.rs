@@ -306,6 +306,9 @@ async fn key(verb: KeyVerb) -> CommandResult {
             let mut client = client::connect_for_write(&api).await?;
             let id = names::key(&api, &mut client, id).await?;
             let unchanged = unchanged::revoke(&mut client, &id, keep_calls).await;
+            // The key may be this command's own, which can't ask afterwards.
+            let aborts = !keep_calls
+                && defaults::can_store(&api, &mut client, defaults::CALLS_CONTINUE).await?;
             let request = pb::RevokeKeyRequest {
                 id,
                 dry_run,
@@ -315,10 +318,6 @@ async fn key(verb: KeyVerb) -> CommandResult {
             let key = into_reply(&api, client.revoke_key(request).await)?;
             unchanged.inspect(|text| note(text));
             note_dry_run(dry_run, "revoke this key");
-            let has_calls = matches!(key.kind.as_str(), "client" | "worker" | "admin");
-            let aborts = has_calls
-                && !keep_calls
-                && defaults::can_store(&api, &mut client, defaults::CALLS_CONTINUE).await?;
             if key.kind == "client" && !dry_run {
                 let rest = if aborts {
                     "its calls in flight are aborted, and its sessions stay"

@@ -1,8 +1,5 @@
 //! The settings of a version on the command line: their flags, their columns, and the message that they become.
 
-use super::args::ApiArgs;
-use super::client::Client;
-use super::defaults;
 use super::exit::{Code, CommandError};
 use super::values::duration;
 use clap::builder::NonEmptyStringValueParser;
@@ -322,14 +319,9 @@ impl Policy {
         Ok(())
     }
 
-    /// The settings of a version that copies no other: a strict pin and private sessions, unless the flags or the format prevent that.
-    pub(super) async fn with_defaults(
-        &self,
-        api: &ApiArgs,
-        client: &mut Client,
-    ) -> Result<pb::VersionPolicy, CommandError> {
-        let given = self.message();
-        let mut safe = given.clone();
+    /// The settings that the flags give, with a strict pin and private sessions unless they prevent that.
+    pub(super) fn safe_message(&self) -> pb::VersionPolicy {
+        let mut safe = self.message();
         if !self.stateless && self.api.is_none() {
             if self.pin.is_none() && self.session_header.is_none() {
                 safe.pin = value_name(Some(Pin::Strict));
@@ -337,9 +329,7 @@ impl Policy {
             safe.shared_names = !self.shared && !self.private && self.session_key.is_none();
             safe.private |= safe.shared_names;
         }
-        let is_safe =
-            safe != given && defaults::can_store(api, client, defaults::VERSION_IS_SHARED).await?;
-        Ok(if is_safe { safe } else { given })
+        safe
     }
 
     /// The settings that the flags give.
