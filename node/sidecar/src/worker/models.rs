@@ -70,6 +70,10 @@ async fn identify(incarnation: Arc<WorkerIncarnation>, _read: Option<OwnedRwLock
     let mut entries = entries.and_then(Result::ok).into_iter().flatten();
     if entries.any(|entry| known_servers::list_interrupts(&entry.to_string())) {
         limit_to_one_slot(&incarnation);
+        // The limit reaches the nodes with a list. They ignore the list itself on a version without `--models`.
+        incarnation
+            .status
+            .send_modify(|status| status.models = Some(Arc::default()));
     }
 }
 
