@@ -21,7 +21,7 @@ use super::options::Settings;
 use super::tunnel::handover::{Handover, Handovers, SessionTunnels};
 use super::tunnel::in_use::InUse;
 use super::tunnel::links::Links;
-use super::tunnel::on_end::Occupancy;
+use super::tunnel::occupancy::Occupancy;
 use super::tunnel::routes::Routes;
 use super::tunnel::slots::{Decision, Fence, Slots};
 use super::worker::detected::Detected;

@@ -13,6 +13,7 @@ pub(crate) mod handover;
 pub(crate) mod idle;
 pub(crate) mod in_use;
 pub(crate) mod links;
+pub(crate) mod occupancy;
 pub(crate) mod on_end;
 pub(crate) mod orders;
 pub(crate) mod pipelined;

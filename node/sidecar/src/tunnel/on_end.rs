@@ -6,34 +6,11 @@ use crate::worker::http;
 use pontoon_net::{clock, random};
 use pontoon_proto::backoff::Backoff;
 use pontoon_proto::id::RequestId;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The timeout of one POST, and the number of attempts.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const ATTEMPTS: u32 = 3;
-
-/// The sessions that occupy a worker with `--on-end` differently than their slots say.
-#[derive(Debug, Default)]
-pub(crate) struct Occupancy {
-    /// The worker's slots, as the nodes last reported them.
-    pub(crate) slots: u32,
-    /// The sessions that have a slot, and have not reached the worker.
-    pub(crate) waiting: BTreeSet<RequestId>,
-    /// The number of sessions that have ended, and whose notification has not finished.
-    pub(crate) releasing: usize,
-}
-
-impl Occupancy {
-    /// Lets a session reach the worker if there is room. `sessions` is the number of those with a slot.
-    fn try_start(&mut self, id: RequestId, sessions: usize) -> bool {
-        let occupied = sessions.saturating_sub(self.waiting.len()) + self.releasing;
-        if self.releasing == 0 || occupied < self.slots as usize {
-            self.waiting.remove(&id);
-        }
-        !self.waiting.contains(&id)
-    }
-}
 
 impl WorkerIncarnation {
     /// Waits briefly until the worker has room for a session, and returns whether it has.
@@ -57,7 +34,7 @@ impl WorkerIncarnation {
                 .is_some()
     }
 
-    /// Reports the end of a session that [`Occupancy::releasing`] counts, and then frees its room.
+    /// Reports the end of a session that `Occupancy::releasing` counts, and then frees its room.
     pub(crate) async fn release(&self, id: RequestId, reason: &str) {
         self.post_end(id, reason).await;
         self.lock().occupancy.releasing -= 1;
