@@ -359,7 +359,12 @@ mod tests {
             let failed = failed_check(async |world| {
                 let network = world.sim.network();
                 let cluster = Cluster::start(&world.sim, &[("n1", "a")]).await;
-                let function = Function::create(&cluster, "load", &["--window", window]).await;
+                let function = Function::create(
+                    &cluster,
+                    "load",
+                    &["--window", window, "--pin", "connection"],
+                )
+                .await;
                 let sidecar = Sidecar::attach(&cluster, &function, "w1", "a", &[]).await;
                 let nodes = cluster.nodes();
                 let connection = Client::new(&world.sim).connect(&nodes[0]).await;

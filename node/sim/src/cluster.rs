@@ -182,7 +182,7 @@ fn check_groups(node: &Node, running: &[Node]) -> Result<(), String> {
     {
         return Err(format!("its catalog lacks {}", missing.name));
     }
-    if catalog.format() < pontoon_proto::format::FORMAT {
+    if catalog.format() < node.max_format() {
         return Err(format!("it writes format {}", catalog.format()));
     }
     check_group(groups.catalog(), &groups)?;

@@ -39,6 +39,7 @@ impl Function {
             "client",
             "--subject",
             "tester",
+            "--manage",
         ];
         let key = cluster.admin(&key).await;
         let without_version = Function {

@@ -193,6 +193,18 @@ impl Node {
             .is_some_and(|process| process.exit().is_none())
     }
 
+    /// The newest format that its configuration allows.
+    pub(crate) fn max_format(&self) -> u16 {
+        let state = self.state.lock();
+        let setting = state
+            .settings
+            .iter()
+            .rfind(|(key, _)| key == "cluster.max_format");
+        setting.map_or(pontoon_proto::format::FORMAT, |(_, value)| {
+            value.clone().try_into().expect("a format")
+        })
+    }
+
     /// The Raft groups of its running process, for checks that no API offers.
     pub fn groups(&self) -> Option<Groups> {
         let groups = self.state.lock().groups.clone();

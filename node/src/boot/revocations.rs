@@ -1,4 +1,4 @@
-//! Aborts the calls in flight of keys that are revoked (C-KEY-9).
+//! Aborts the calls in flight of keys that are revoked (C-KEY-10).
 
 use pontoon_proxy::call::InFlight;
 use pontoon_raft::cluster::Cluster;

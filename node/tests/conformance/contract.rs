@@ -65,6 +65,8 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("C-NAM-5", "needs a session key: session_names.rs"),
     ("C-KEY-8", "needs a key with rules: allow.rs"),
     ("C-KEY-9", "needs a lost quorum: uncommitted_workers.rs"),
+    ("C-KEY-10", "needs a key to revoke: revocation.rs"),
+    ("C-RSM-11", "needs a node without its peers: quorum_loss.rs"),
     ("C-COR-4", "needs a session token: allow.rs"),
     ("C-WSP-3", "needs a session token: allow.rs"),
     ("C-ERR-23", "needs several versions: session_names.rs"),

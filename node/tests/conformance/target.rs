@@ -204,7 +204,15 @@ impl World {
         let function = Function::create(
             cluster,
             "conformance",
-            &["--slots", "8000", "--wait", "20s"],
+            &[
+                "--slots",
+                "8000",
+                "--wait",
+                "20s",
+                "--shared",
+                "--pin",
+                "connection",
+            ],
         );
         let attached = attach(cluster, "conformance", function, worker.clone(), "grpc");
         let attached: &'static Attached = Box::leak(Box::new(attached));

@@ -171,7 +171,7 @@ fn c_fwd_8_grpcio_worker_sees_cancellation_deadline_and_closed_connection() {
 /// Starts a client, a function with four slots, and a sidecar that runs the Python worker as its child on a free port.
 fn supervised(cluster: &Cluster, name: &str, more: &[&str]) -> Option<(Client, Function, Process)> {
     let client = Client::start()?;
-    let policy = ["--slots", "4", "--wait", "30s"];
+    let policy = ["--slots", "4", "--wait", "30s", "--pin", "connection"];
     let function = Function::create(cluster, &format!("{name}-function"), &policy);
     let python = crate::support::python::interpreter()?;
     let script = crate::support::python::scripts().join("echo_worker.py");

@@ -16,6 +16,7 @@ mod guides;
 mod listener;
 mod metrics;
 mod old_format;
+mod other_users;
 mod parser_memory;
 mod prometheus;
 mod public_server;

@@ -5,7 +5,7 @@ use crate::support::{python, skipped};
 use pontoon_net::text::shell_word;
 
 #[track_caller]
-fn assert_contains_all(output: &str, expected: &[&str]) {
+pub(super) fn assert_contains_all(output: &str, expected: &[&str]) {
     for text in expected {
         assert!(output.contains(text), "{text} is not in:\n{output}");
     }

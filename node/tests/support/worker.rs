@@ -73,7 +73,14 @@ impl Function {
 /// Creates a version and a worker key. Returns the version's id and the key.
 #[track_caller]
 fn version(cluster: &Cluster, tenant: &str, function: &str, policy: &[&str]) -> (String, String) {
-    let mut arguments = vec!["version", "create", "--function", function];
+    let mut arguments = vec![
+        "version",
+        "create",
+        "--from",
+        "none",
+        "--function",
+        function,
+    ];
     arguments.extend_from_slice(policy);
     let version = id(&cluster.ask(&arguments));
     let worker = key(

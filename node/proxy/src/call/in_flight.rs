@@ -121,7 +121,7 @@ impl InFlight {
         reply
     }
 
-    /// Ends the calls of the keys that were revoked with them, and of their tokens (C-KEY-9). Returns their number.
+    /// Ends the calls of the keys that were revoked with them, and of their tokens (C-KEY-10). Returns their number.
     pub fn end_revoked(&self, catalog: &Catalog) -> usize {
         let mut count = 0;
         let mut wakers = Vec::new();

@@ -36,7 +36,7 @@ async fn start(
     authority.accept(ADA, ACCOUNT, "ada");
     authority.accept(BOB, ACCOUNT, "bob");
     let fixture = Fixture::start_configured(cluster).await;
-    let (function, _) = fixture.serve("acme", &["--slots", "16"]).await;
+    let (function, _) = fixture.serve("acme", &["--slots", "16", "--shared"]).await;
     (fixture, authority, function)
 }
 

@@ -2,6 +2,7 @@
 //! select the same records.
 
 use crate::calls::support::{Fixture, ONE_NODE, Provider, trust};
+use pontoon_raft::catalog::command::{Command, Restrictions, TrustedParty};
 use pontoon_sim::{Cluster, run, secs};
 use serde_json::{Value, json};
 
@@ -69,40 +70,51 @@ fn o_rev_1_withdrawal_without_effect_is_reported_with_alternatives() {
     });
 }
 
+/// Proves C-KEY-6c.
 #[test]
-fn o_wrn_1_open_trust_in_shared_issuer_warns_and_fails_only_strict_health() {
+fn o_wrn_1_stored_open_trust_in_shared_issuer_warns_and_fails_only_strict_health() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let provider = Provider::start(&sim);
         let (function, _) = fixture.serve("acme", &["--stateless"]).await;
-        // With stored keys, the node never contacts these issuers.
-        let file = fixture.file("jwks", &provider.jwks());
-        let warns = async |issuer: &str, options: &[&str]| {
-            let options = [&["--jwks-file", &file], options].concat();
-            let notes = fixture
-                .notes(&trust("acme", issuer, "calls", &options))
-                .await;
-            let warnings = fixture.health(&[]).await.1["warnings"].to_string();
-            assert_eq!(
-                notes.contains("warning"),
-                warnings.contains(issuer),
-                "{notes}"
-            );
-            notes.contains("warning")
-        };
         let exit_codes = async || {
             [
                 fixture.health(&[]).await.0,
                 fixture.health(&["--strict"]).await.0,
             ]
         };
-        assert!(!warns(&provider.url, &[]).await);
+        // With stored keys, the node never contacts the issuer.
+        let file = fixture.file("jwks", &provider.jwks());
+        let google = "https://accounts.google.com";
+        let restrict = trust(
+            "acme",
+            google,
+            "calls",
+            &["--jwks-file", &file, "--claim", "hd=acme.com"],
+        );
+        fixture.admin(&restrict).await;
+        fixture
+            .admin(&trust("acme", &provider.url, "calls", &[]))
+            .await;
         assert_eq!(exit_codes().await, [0, 0]);
 
-        let google = "https://accounts.google.com";
-        assert!(warns(google, &[]).await);
-        assert_eq!(exit_codes().await, [0, 75]);
+        // An earlier release may have stored a trust without restrictions.
+        let command = Command::SetTrustRules {
+            party: TrustedParty::Issuer {
+                issuer: google.to_owned(),
+                audience: "calls".to_owned(),
+            },
+            restrictions: Some(Restrictions::default()),
+            keys: None,
+            actor: "0.8.0".to_owned(),
+        };
         let node = &fixture.nodes[0];
+        let catalog = node.groups().expect("the node runs").catalog().clone();
+        let proposed = node
+            .process()
+            .spawn(async move { catalog.propose(command, secs(5)).await });
+        proposed.await.expect("no panic").expect("a quorum");
+        assert_eq!(exit_codes().await, [0, 75]);
         let table = node
             .command(&["cluster", "health"])
             .await
@@ -123,14 +135,7 @@ fn o_wrn_1_open_trust_in_shared_issuer_warns_and_fails_only_strict_health() {
         let token = provider.token("stranger", json!({"iss": google}));
         assert_eq!(fixture.post_as(&function, &token).await.status, 200);
 
-        // Neither of these restricts who is accepted.
-        assert!(warns(google, &["--function", "acme"]).await);
-        assert!(warns(google, &["--subject", "ada", "--subject", "*"]).await);
-        assert!(!warns(google, &["--claim", "hd=acme.com"]).await);
-        assert!(!warns(google, &[]).await);
-        let github = "https://token.actions.githubusercontent.com";
-        assert!(warns(github, &[]).await);
-        assert!(!warns(github, &["--subject", "repo:acme/*"]).await);
+        fixture.admin(&restrict).await;
         assert_eq!(exit_codes().await, [0, 0]);
     });
 }

@@ -7,7 +7,7 @@ use crate::calls::support::{
 use pontoon_sim::{Call, Cluster, ECHO, Function, SUM, run, secs};
 use serde_json::{Value, json};
 
-async fn stream(fixture: &Fixture, node: usize, function: &Function) -> Call {
+pub(super) async fn stream(fixture: &Fixture, node: usize, function: &Function) -> Call {
     let mut call = fixture
         .connect(node)
         .await
@@ -16,11 +16,11 @@ async fn stream(fixture: &Fixture, node: usize, function: &Function) -> Call {
     call
 }
 
-async fn assert_open(call: &mut Call) {
+pub(super) async fn assert_open(call: &mut Call) {
     assert_eq!(call.exchange("ping").await.as_deref(), Some("ping"));
 }
 
-async fn assert_aborted(mut call: Call) {
+pub(super) async fn assert_aborted(mut call: Call) {
     assert_eq!(call.receive().await, None);
     assert!(!call.finish().await.is_ok());
 }
@@ -34,7 +34,7 @@ async fn end(fixture: &Fixture, options: &[&str]) -> Value {
     reply
 }
 
-async fn token(fixture: &Fixture, minter: &Function, subject: &str) -> Function {
+pub(super) async fn token(fixture: &Fixture, minter: &Function, subject: &str) -> Function {
     let body = json!({"function": minter.function, "subject": subject}).to_string();
     let reply = fixture
         .http(0)
@@ -81,7 +81,9 @@ fn o_end_1_key_and_subject_select_their_sessions_and_calls_at_all_nodes() {
             for call in of_ada {
                 assert_aborted(call).await;
             }
-            let notes = fixture.notes(&["key", "revoke", &backend.key_id]).await;
+            let notes = fixture
+                .notes(&["key", "revoke", &backend.key_id, "--keep-calls"])
+                .await;
             assert!(
                 notes.contains(&format!("pontoon session end --key {}", backend.key_id)),
                 "{notes}"
@@ -114,7 +116,7 @@ fn o_end_1_key_and_subject_select_their_sessions_and_calls_at_all_nodes() {
 fn o_end_1_guest_in_a_session_loses_only_its_calls() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
-        let (owner, _sidecar) = fixture.serve("app", &[]).await;
+        let (owner, _sidecar) = fixture.serve("app", &["--shared"]).await;
         let guest = fixture.with_key(&owner, &["--subject", "eve"]).await;
         let mut kept = stream(&fixture, 0, &owner).await;
         let id = kept.session().await.expect("a session");

@@ -16,7 +16,9 @@ async fn start(sim: &Sim, options: &[&str]) -> (Fixture, Function) {
         .create("app", &[&["--slots", "64"], options].concat())
         .await;
     App::attach(&fixture, &function, "app").await;
-    let function = fixture.with_key(&function, &["--may-mint"]).await;
+    let function = fixture
+        .with_key(&function, &["--may-mint", "--manage"])
+        .await;
     (fixture, function)
 }
 
@@ -286,7 +288,7 @@ fn c_key_6_empty_restriction_is_an_error() {
             "catalog.toml",
             "[[tenants.app.trusts]]\nissuer = 'https://gitlab.com'\naudience = 'a'",
         );
-        let notes = fixture.notes(&["apply", "-f", &open, "--dry-run"]).await;
-        assert!(notes.contains("any customer of that issuer"), "{notes}");
+        let error = fixture.admin_error(&["apply", "-f", &open]).await;
+        assert!(error.contains("`subjects = [\"*\"]`"), "{error}");
     });
 }

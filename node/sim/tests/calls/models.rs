@@ -401,7 +401,9 @@ fn c_mod_7_c_obj_1_ollamas_lists_cover_the_pool_and_requests_follow_their_model_
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let llm = fixture.create("llm", &AUTO).await;
-        let key = fixture.with_key(&llm, &["--function", "llm"]).await;
+        let key = fixture
+            .with_key(&llm, &["--function", "llm", "--manage"])
+            .await;
         let tags = async || fixture.get(0, "/api/tags", &bearer_only(&key)).await.json();
         Llm::attach(&fixture, &llm, "a", &["both", "small"]).await;
         assert_eq!(tags().await["worker"], "a");

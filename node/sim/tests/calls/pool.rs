@@ -32,7 +32,9 @@ async fn three_servers(fixture: &Fixture, policy: &[&str]) -> (Function, [Ollama
     ];
     fixture.sim.advance(secs(15)).await;
     (
-        fixture.with_key(&llm, &["--function", "llm"]).await,
+        fixture
+            .with_key(&llm, &["--function", "llm", "--manage"])
+            .await,
         servers,
     )
 }
@@ -322,7 +324,7 @@ fn c_mod_7_creation_finds_its_upload_or_its_base_through_any_node() {
             .lack("/api/");
         for number in 0..12 {
             let user = fixture
-                .with_key(&llm, &["--subject", &format!("user-{number}")])
+                .with_key(&llm, &["--subject", &format!("user-{number}"), "--manage"])
                 .await;
             let digest = format!("sha256:{number}");
             let upload = post(
@@ -420,6 +422,7 @@ fn c_mod_8_identical_servers_decide_about_a_name_also_without_a_quorum() {
     });
 }
 
+/// Proves C-MOD-8b.
 #[test]
 fn c_mod_8_unknown_name_reaches_the_server_that_replaces_the_last_one() {
     run(async |sim| {
@@ -449,8 +452,15 @@ fn c_mod_8_unknown_name_reaches_the_server_that_replaces_the_last_one() {
         let notes = fixture
             .notes(&["version", "forget-model", &llm.version, "old"])
             .await;
-        assert!(notes.contains("the model new may respond"), "{notes}");
-        assert_eq!(outcome("old").await, (404, true));
+        assert!(!notes.contains("may respond"), "{notes}");
+        for forgotten in ["old", "OLD"] {
+            assert_eq!(outcome(forgotten).await, (404, false));
+        }
+        fixture.nodes[0].stop().await;
+        fixture.cluster.start_all().await;
+        sim.advance(secs(10)).await;
+        assert_eq!(outcome("old").await, (404, false));
+        assert_eq!(outcome("default").await, (404, true));
     });
 }
 
@@ -472,6 +482,7 @@ fn c_key_8_inference_allows_the_routes_of_a_guest_on_openai_versions() {
                     "--allow",
                     "GET /metrics",
                     "--may-mint",
+                    "--manage",
                 ],
             )
             .await;

@@ -177,7 +177,7 @@ fn c_rsm_9_only_owner_resumes_or_ends_private_session() {
 fn c_rsm_9_private_version_does_not_affect_other_versions() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
-        let (shared, _) = fixture.serve("acme", &["--slots", "8"]).await;
+        let (shared, _) = fixture.serve("acme", &["--slots", "8", "--shared"]).await;
         let private = shared
             .add_version(&fixture.cluster, &["--private", "--slots", "8"])
             .await;

@@ -108,7 +108,7 @@ fn check_rollouts(rollouts: &[&[&str]]) {
 }
 
 #[test]
-fn new_version_copies_its_settings_or_names_those_of_the_newest_that_it_loses() {
+fn o_cmd_2_new_version_copies_the_newest_unless_from_names_another() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let admin = async |line: &str| fixture.admin(&Vec::from_iter(line.split(' '))).await;
@@ -128,13 +128,22 @@ fn new_version_copies_its_settings_or_names_those_of_the_newest_that_it_loses() 
         expected["window_max_ms"] = json!(600_000);
         assert_eq!(copy["policy"], expected);
 
-        let lost = notes("--name a --protect 1h").await;
-        let expected = "of v2: --private, --window 10m, --queue 2m, --grace 1m; to keep them, create it with --from v2";
-        assert!(lost.contains(expected), "{lost}");
-        let lost = notes("--name b --protect 2h").await;
-        assert!(!lost.contains("lacks"), "{lost}");
-        let lost = notes("--name c --from v1 --stateless --retry").await;
-        assert!(lost.contains("of v1: --private, --protect 8h\n"), "{lost}");
+        let copied = notes("--name a --protect 1h").await;
+        assert!(copied.contains("the settings of version v2;"), "{copied}");
+        expected["protect_ms"] = json!(3_600_000);
+        assert_eq!(
+            admin("version create --function lab").await["policy"],
+            expected
+        );
+        let fresh =
+            admin("version create --function lab --name b --from none --shared --pin connection")
+                .await;
+        assert_eq!(fresh["policy"]["protect_ms"], 0);
+        assert_eq!(
+            admin("version create --function lab").await["policy"],
+            fresh["policy"]
+        );
+        admin("version create --function lab --name c --from v1 --stateless --retry").await;
         let retrying =
             admin("version create --function lab --from c --affinity header:x-user").await;
         assert_eq!(retrying["policy"]["retry"], true);

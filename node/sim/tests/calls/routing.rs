@@ -118,7 +118,7 @@ async fn section(fixture: &Fixture, models: &[&str], workers: usize) -> String {
         servers.push(Llm::attach(fixture, &llm, "b", &["small"]).await);
     }
     let limited = fixture
-        .with_key(&llm, &["--function", "llm", "--may-mint"])
+        .with_key(&llm, &["--function", "llm", "--may-mint", "--manage"])
         .await;
     let token = mint(fixture, &limited, "visitor", json!({})).await;
     let guest = guest(fixture, &llm).await;

@@ -37,7 +37,7 @@ async fn initialize(connection: &Http, function: &Function, own: &str) -> (Reply
 fn c_app_1_issued_value_reaches_its_session_from_any_node() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &Cluster::THREE_REGIONS).await;
-        let function = create(&fixture, &["--slots", "8"]).await;
+        let function = create(&fixture, &["--slots", "8", "--shared"]).await;
         App::attach(&fixture, &function, "first").await;
         App::attach(&fixture, &function, "second").await;
         // One pooled connection serves all users.

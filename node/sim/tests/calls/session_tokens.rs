@@ -130,7 +130,7 @@ fn c_tok_1_only_a_minting_key_mints_and_only_within_its_own_rights() {
 fn c_tok_2_token_reaches_only_sessions_of_its_subject() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
-        let backend = backend(&fixture, &[]).await;
+        let backend = backend(&fixture, &["--shared"]).await;
         let rival = fixture
             .with_key(&backend, &["--may-mint", "--subject", "rival"])
             .await;
@@ -203,7 +203,7 @@ fn c_tok_2_token_reaches_only_sessions_of_its_subject() {
 fn c_tok_2_c_rid_5_token_for_a_session_or_name_reaches_nothing_else() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
-        let backend = backend(&fixture, &[]).await;
+        let backend = backend(&fixture, &["--shared"]).await;
         let open = async |name| {
             fixture
                 .get(0, "/", &backend.headers(&[(NAME, name)]))

@@ -374,6 +374,8 @@ fn c_rsm_5_c_rsm_7_h_22_sessions_end_with_their_worker_process() {
         sim.until("the worker attaches with a new id", has_new_id)
             .await;
         resume().await.assert_error(Code::NotFound, NO_SESSION);
+        let pinned = connection.sum(&function.headers(&[]), 1).await;
+        assert_eq!(pinned.code, Code::NotFound);
         let new = connection.sum(&function.headers(&[]), 1).await;
         assert_ne!(new.session(), id);
         assert_eq!(new.sum(), 1);

@@ -73,7 +73,12 @@ impl Service {
 
     async fn revoke_key(&self) {
         self.fixture
-            .admin(&["key", "revoke", &self.function.worker_key_id])
+            .admin(&[
+                "key",
+                "revoke",
+                &self.function.worker_key_id,
+                "--keep-calls",
+            ])
             .await;
     }
 

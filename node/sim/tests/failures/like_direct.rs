@@ -10,9 +10,9 @@ use tonic::Code;
 #[test]
 fn c_lsn_4_idle_connection_stays_open_while_its_pinned_session_keeps_its_slot() {
     for (flags, idle_ms, open_for) in [
-        (&[][..], None, 30),
-        (&["--idle", "2m"], None, 120),
-        (&["--protect", "2m"], None, 150),
+        (&["--pin", "connection"][..], None, 30),
+        (&["--pin", "connection", "--idle", "2m"], None, 120),
+        (&["--pin", "connection", "--protect", "2m"], None, 150),
         (&["--protect", "2m", "--pin", "never"], None, 30),
         (&["--protect", "2m"], Some(30_000), 30),
     ] {

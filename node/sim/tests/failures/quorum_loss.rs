@@ -434,3 +434,36 @@ fn c_rsm_8_sidecar_attaches_again_without_a_quorum_and_confirms_only_unnamed_ses
         setup.open(&survivor).await;
     });
 }
+
+#[test]
+fn c_rsm_11_session_is_not_preempted_while_a_node_without_peers_carries_its_call() {
+    run(async |sim| {
+        let setup = Setup::one_region(&sim, "1").await;
+        let [leader, follower, isolated] = setup.leader_first("eu").await;
+        let connection = setup.client.connect(&isolated).await;
+        let (mut stream, id) = setup.stream(&connection).await;
+        sim.network()
+            .partition(&[leader.ip(), follower.ip()], &[isolated.ip()]);
+        for _ in 0..8 {
+            sim.advance(secs(10)).await;
+            let rival = setup
+                .client
+                .sum(&leader, &setup.function, &[("grpc-timeout", "3S")])
+                .await;
+            assert!(!rival.is_ok(), "{rival:?}");
+            assert_echoes(&mut stream, "still here").await;
+        }
+
+        drop((stream, connection));
+        let opens = async || {
+            Some(setup.client.sum(&leader, &setup.function, &[]).await)
+                .filter(|response| response.is_ok())
+        };
+        assert_ne!(
+            sim.within(secs(60), "the slot is free", opens)
+                .await
+                .session(),
+            id
+        );
+    });
+}

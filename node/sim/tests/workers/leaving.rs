@@ -183,12 +183,75 @@ fn k_end_1_k_slot_1_next_session_begins_when_the_worker_has_acknowledged_the_end
     });
 }
 
-/// Proves K-SLOT-1b.
+/// Proves K-END-1d.
 #[test]
-fn k_end_1_k_slot_1_next_session_waits_1_s_for_an_unacknowledged_end() {
+fn next_session_waits_for_a_slow_notification() {
     run(async |sim| {
         let took = handover_time(&sim, secs(3)).await;
-        assert!((secs(1)..secs(1) + MARGIN).contains(&took), "{took:?}");
+        assert!((secs(3)..secs(3) + MARGIN).contains(&took), "{took:?}");
+    });
+}
+
+/// Proves K-END-1d.
+#[test]
+fn open_that_waits_for_a_failing_notification_preempts_one_session_and_is_served() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
+        let function = fixture.function(&["--slots", "2", "--wait", "30s"]).await;
+        let (sidecar, ends) = attach_with_held_ends(&fixture, &function).await;
+        let mut ids = Vec::new();
+        for node in &fixture.nodes[..2] {
+            let (_, id) = fixture.open(node, &function).await;
+            fixture.await_session(&id, "held", PROMPTLY).await;
+            ids.push(id);
+        }
+        let next = fixture.client.sum(&fixture.nodes[2], &function, &[]).await;
+        assert_eq!(next.sum(), 1);
+        assert!((secs(15)..secs(20)).contains(&next.elapsed), "{next:?}");
+        let reports = ends.bodies(HELD_END);
+        assert!(
+            reports.len() == 3 && reports.iter().all(|report| report.contains(&ids[0])),
+            "{reports:?}"
+        );
+        assert_eq!(
+            fixture.resume(&fixture.nodes[1], &function, &ids[1]).await,
+            2
+        );
+        fixture.await_worker(&sidecar, "ready", MARGIN).await;
+    });
+}
+
+/// Proves K-END-1d.
+#[test]
+fn unused_slot_does_not_wait_for_the_notification_of_another() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let node = &fixture.nodes[0];
+        let function = fixture.function(&["--slots", "2", "--window", "1s"]).await;
+        let (_sidecar, ends) = attach_with_held_ends(&fixture, &function).await;
+        let (_connection, id) = fixture.open(node, &function).await;
+        let _release = fixture.send(
+            node.address("client"),
+            "DELETE",
+            "/",
+            &function.headers(&[ABSORB, ("nvcf-reqid", &id)]),
+        );
+        fixture
+            .wait(PROMPTLY, "the worker is notified", async || {
+                ends.bodies(HELD_END).len() == 1
+            })
+            .await;
+        let connection = fixture.client.connect(node).await;
+        let next = connection.sum(&function.headers(&[]), 1).await;
+        assert!(
+            next.sum() == 1 && next.elapsed < secs(1) + MARGIN,
+            "{next:?}"
+        );
+        let third = fixture.post(node, &function, SUM, &[]);
+        sim.advance(secs(3)).await;
+        assert!(!third.is_finished());
+        ends.release(HELD_END);
+        third.returns(200).await;
     });
 }
 

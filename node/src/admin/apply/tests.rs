@@ -42,6 +42,7 @@ limit.sessions = 5
 [tenants.acme.functions.tools.versions.v1]
 slots = 4
 session_header = "mcp-session-id"
+shared = false
 window = "30m"
 protect = "30m"
 
@@ -66,6 +67,7 @@ functions = ["llm", "tools"]
 expires = "2031-06-30T12:00:00Z"
 one_session = true
 may_mint = true
+manage = true
 
 [[tenants.acme.trusts]]
 issuer = "https://id.example"
@@ -73,6 +75,7 @@ audience = "calls"
 subjects = ["repo:acme/*"]
 claims = ["groups=ml"]
 functions = ["llm"]
+manage = true
 jwks_uri = "https://id.example/keys"
 
 [tenants."guest.example"]
@@ -81,9 +84,11 @@ suspended = true
 [[tenants."guest.example".keys]]
 sha256 = "#3"
 functions = ["llm"]
+manage = false
 
 [[tenants."guest.example".trusts]]
 account = "nca-1"
+manage = false
 
 [[operator_keys]]
 sha256 = "#4"
@@ -270,27 +275,27 @@ fn errors_name_line_and_key() {
         (
             "\"#2\"",
             "\"pnt_c_secret\"",
-            "51 tenants.acme.keys.sha256: must be the 64 hexadecimal digits".to_owned(),
+            "52 tenants.acme.keys.sha256: must be the 64 hexadecimal digits".to_owned(),
         ),
         (
             "\"#2\"",
             "\"#1\"",
-            "51 tenants.acme.keys.sha256: the file has this key twice".to_owned(),
+            "52 tenants.acme.keys.sha256: the file has this key twice".to_owned(),
         ),
         (
             "\"backend\"",
             "\"other\"",
-            "52 tenants.acme.keys.subject: key ".to_owned(),
+            "53 tenants.acme.keys.subject: key ".to_owned(),
         ),
         (
             "[\"llm\", \"tools\"]",
             "[\"llm\", \"toys\"]",
-            "53 tenants.acme.keys.functions: this tenant has no function \"toys\"".to_owned(),
+            "54 tenants.acme.keys.functions: this tenant has no function \"toys\"".to_owned(),
         ),
         (
             "[\"llm\", \"tools\"]",
             "[]",
-            "53 tenants.acme.keys.functions: must be a list of at least one".to_owned(),
+            "54 tenants.acme.keys.functions: must be a list of at least one".to_owned(),
         ),
     ] {
         let errors = try_plan(&catalog, &FULL.replacen(old, new, 1), false).unwrap_err();

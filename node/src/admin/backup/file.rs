@@ -62,7 +62,7 @@ pub(super) enum Unusable {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Export {
     #[serde(rename = "pontoon_catalog_export")]
-    format: u32,
+    pub(super) format: u32,
     /// The id of the source cluster.
     pub(super) cluster: String,
     /// The time of the export, in UTC (RFC 3339).

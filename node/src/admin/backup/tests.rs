@@ -247,6 +247,12 @@ fn import_copies_everything_and_is_idempotent() {
     assert!(audit.what.contains("0f1e"), "{}", audit.what);
 }
 
+fn exported_in_format_1() -> Export {
+    let mut export = exported(&full());
+    export.format = 1;
+    export
+}
+
 #[test]
 fn export_format_1_is_read_and_its_records_are_written_unchanged() {
     // The second line has the format, and the last but one the checksum.
@@ -255,7 +261,10 @@ fn export_format_1_is_read_and_its_records_are_written_unchanged() {
         lines[2..lines.len() - 2].to_vec()
     };
     assert_eq!(records(&exported(&full()).write().unwrap()), records(FIRST));
-    assert_eq!(Export::read(FIRST.as_bytes()).unwrap(), exported(&full()));
+    assert_eq!(
+        Export::read(FIRST.as_bytes()).unwrap(),
+        exported_in_format_1()
+    );
 }
 
 #[test]
@@ -265,7 +274,7 @@ fn export_is_read_as_windows_programs_save_it() {
     let utf16 = Vec::from_iter(marked.encode_utf16().flat_map(u16::to_le_bytes));
     for file in [crlf.as_bytes(), marked.as_bytes(), &utf16] {
         Export::check_start(file).unwrap();
-        assert_eq!(Export::read(file).unwrap(), exported(&full()));
+        assert_eq!(Export::read(file).unwrap(), exported_in_format_1());
     }
     assert!(Export::read(&utf16[..utf16.len() - 1]).is_err());
 }

@@ -43,7 +43,7 @@ use tokio::time::Instant;
 /// and cookies are sent again. At most 64 KiB per connection.
 const COOKIES_GIVEN_MAX: usize = 4096;
 
-/// How long a connection without calls stays open for a strict pin (C-LSN-4e).
+/// How long a connection without calls stays open for a strict pin (C-LSN-4g).
 const STRICT_PIN_KEPT_FOR: Duration = Duration::from_secs(3_600);
 
 /// A session open or resume that several calls of a connection may share. It runs as long as any of them waits for it.

@@ -14,3 +14,4 @@ mod rules;
 mod settings;
 mod shares;
 mod trust;
+mod variant_order;
