@@ -55,7 +55,7 @@ def check_rejected(cluster: Cluster, sidecar: Path) -> None:
     function = cluster.create_function("forgotten")
     assert cluster.attach(function.worker_key, sidecar).wait(COMMAND_TIMEOUT) != 0, "the rejected sidecar exited with 0"
     message = (cluster.home / "sidecar.log").read_text().splitlines()[-1]
-    for part in (version_of(sidecar), SIDECAR_FLOOR.version, "upgrade"):
+    for part in (version_of(sidecar), SIDECAR_FLOOR.version, "install a newer pontoon"):
         assert part in message.lower(), f"the sidecar's last line lacks {part!r}: {message}"
     wait_until("status names the sidecar's machine", lambda: is_reported(cluster))
     assert function.id not in (row["function_id"] for row in cluster.admin("worker", "list")), "the rejected sidecar is listed"
