@@ -487,8 +487,10 @@ fn health(text: &str, ca: Option<&Path>) -> Result<(Check, Option<Target>), Stop
             format!("https://{}", with_port(443)),
         ),
     };
-    let target =
+    let mut target =
         Target::parse(&address, ca, None).map_err(|why| usage(&format!("--health: {why}")))?;
+    // An installation records the users of the ports that get calls. This one follows its first listener.
+    target.users = Default::default();
     Ok((Check::parse(&check).ok_or_else(bad)?, Some(target)))
 }
 

@@ -23,6 +23,8 @@ fn other_users_get_no_calls_and_make_none_and_a_session_stays_in_its_process() {
             "bob at 9002: 200",
             "install line",
             "requests to bob: 0",
+            "only behind a TCP port",
+            "a command of another user is served",
         ],
     );
 }

@@ -26,7 +26,7 @@ struct State {
 impl ServerUsers {
     /// The users that the installation has recorded, if there is a record.
     pub(crate) fn recorded() -> Self {
-        let record = std::env::var(VARIABLE).ok();
+        let record = std::env::var(VARIABLE).ok().filter(|ids| !ids.is_empty());
         let allowed = record.map(|ids| {
             ids.split(',')
                 .filter_map(|id| id.trim().parse().ok())

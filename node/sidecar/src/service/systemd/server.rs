@@ -16,13 +16,13 @@ fn ports(options: &Options) -> impl Iterator<Item = Target> {
         .filter_map(|address| Target::parse(address, options.worker_ca_file.as_deref(), None).ok())
 }
 
-/// The ids of the listeners' users and of the user who installs, whose variables are `of_installer`.
+/// The ids of the listeners' users and of the user who installs, whose variables are `of_installer`. It is empty if the sidecar runs a
+/// command, whose listener doesn't exist yet.
 pub(super) fn users(options: &Options, of_installer: &Variables) -> String {
-    let mut users = BTreeSet::new();
-    // A listener that precedes the sidecar's own command is not its worker.
-    for port in ports(options).filter(|_| options.command.is_empty()) {
-        users.extend(port.listening_users());
+    if !options.command.is_empty() {
+        return String::new();
     }
+    let mut users = BTreeSet::from_iter(ports(options).flat_map(|port| port.listening_users()));
     let by_sudo = std::env::var("SUDO_UID")
         .ok()
         .and_then(|id| id.parse().ok());
@@ -38,7 +38,7 @@ pub(super) fn users(options: &Options, of_installer: &Variables) -> String {
 ///
 /// # Errors
 ///
-/// If only root can see those processes.
+/// If only root can see those processes, or they share a Unix socket.
 pub(super) fn needed_user(
     options: &Options,
     arguments: &[String],
@@ -50,6 +50,14 @@ pub(super) fn needed_user(
     // The check also starts a server with socket activation. The service's own check reports its failure.
     if !has_sessions(arguments, variables) {
         return Ok(None);
+    }
+    if let Some(path) = options.worker.strip_prefix("unix:")
+        && processes::acceptors(&processes::owners(&unix_listeners(path), &[])).len() > 1
+    {
+        return Err(usage(&format!(
+            "nothing was changed. Several processes listen on {port}, and the sidecar can keep each session in one only behind a TCP port: \
+             give the server one, or publish a server without state with --stateless"
+        )));
     }
     // Docker has a process for each IP version, but only one of them gets a connection.
     let mut by_address = port
@@ -78,6 +86,20 @@ pub(super) fn needed_user(
     })?;
     say(&format!("{why}. So it runs as their user, {}.", user.name));
     Ok(Some(user))
+}
+
+/// The inodes of the listening Unix sockets with this path. See proc_net(5).
+fn unix_listeners(path: &str) -> BTreeSet<u64> {
+    const LISTENS: &str = "00010000";
+    let table = std::fs::read("/proc/net/unix").unwrap_or_default();
+    let inode = |line: &str| match Vec::from_iter(line.strip_suffix(path)?.split_whitespace())[..] {
+        [_, _, _, LISTENS, _, _, inode] => inode.parse().ok(),
+        _ => None,
+    };
+    String::from_utf8_lossy(&table)
+        .lines()
+        .filter_map(inode)
+        .collect()
 }
 
 /// Whether `--check` passes, and finds a version with sessions.
