@@ -72,6 +72,8 @@ pub(crate) struct Pins<O> {
     /// Boxed, because most connections have one pin, and a `BTreeMap` allocates space for at least eleven.
     by_key: BTreeMap<Box<Key>, Box<Entry<O>>>,
     uses: u64,
+    /// The strict pins whose end only a health check or reflection has met.
+    unreported: Vec<Key>,
 }
 
 impl<O> Default for Pins<O> {
@@ -79,6 +81,7 @@ impl<O> Default for Pins<O> {
         Self {
             by_key: BTreeMap::new(),
             uses: 0,
+            unreported: Vec::new(),
         }
     }
 }
@@ -153,6 +156,21 @@ impl<O> Pins<O> {
         self.by_key
             .get(key)
             .is_some_and(|entry| entry.is_strict && !entry.is_identified)
+    }
+
+    /// Leaves the report of a pin's end to its next call.
+    pub(crate) fn defer_report(&mut self, key: &Key) {
+        if self.unreported.len() < PINS_MAX && !self.unreported.contains(key) {
+            self.unreported.push(key.clone());
+        }
+    }
+
+    /// Whether this call must report the end of an earlier pin.
+    pub(crate) fn take_unreported(&mut self, key: &Key) -> bool {
+        let index = self.unreported.iter().position(|one| one == key);
+        index
+            .map(|index| self.unreported.swap_remove(index))
+            .is_some()
     }
 
     /// Unpins an open that has failed.

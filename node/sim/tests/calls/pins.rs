@@ -108,3 +108,34 @@ fn drain_does_not_wait_for_a_connection_that_only_has_a_strict_pin() {
         assert!(sim.elapsed() - began < secs(10));
     });
 }
+
+/// Proves C-PIN-3b.
+#[test]
+fn health_check_leaves_the_report_of_an_end_to_the_next_call() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (function, _sidecar) = fixture
+            .serve("app", &["--slots", "1", "--wait", "2s"])
+            .await;
+        let connection = fixture.connect(0).await;
+        let headers = function.headers(&[]);
+        fixture
+            .end_session(&connection.sum(&headers, 1).await.session())
+            .await;
+        for _ in 0..2 {
+            let probe = connection
+                .unary(
+                    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+                    &headers,
+                    "",
+                )
+                .await;
+            assert!(
+                probe.header("nvcf-reqid").is_some() && !probe.details.contains(NO_SESSION),
+                "{probe:?}"
+            );
+        }
+        assert_eq!(connection.sum(&headers, 1).await.code, Code::NotFound);
+        assert_eq!(connection.sum(&headers, 1).await.sum(), 1);
+    });
+}

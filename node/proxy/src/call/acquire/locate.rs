@@ -177,13 +177,15 @@ impl<J: SessionService> Lookup<'_, J> {
         // The client has learned of the end, so its next call without an id may open a session.
         self.connection
             .with_pins(|pins| ids.iter().for_each(|id| pins.ended(&self.key, *id)));
-        let reason = if ids.iter().any(|id| self.is_of_another_owner(*id)) {
+        let is_of_another_owner = ids.iter().any(|id| self.is_of_another_owner(*id));
+        let reason = if is_of_another_owner {
             Reason::Logged(OTHER_OWNER)
         } else {
             Reason::None
         };
         CallError {
-            clear_cookie,
+            // The owner may share the cookie jar, and would then get a new session without an error.
+            clear_cookie: clear_cookie && (self.head.cookies.is_empty() || !is_of_another_owner),
             ..CallError::because(Fault::SessionNotFound, reason)
         }
     }
@@ -298,6 +300,17 @@ impl<J: SessionService> Lookup<'_, J> {
 
     /// The pinned session or a new one. `None` if the pinned one has ended, or its open had an earlier deadline.
     pub(crate) async fn find_pinned_or_open(&self) -> Search<J::Handle> {
+        let pin_ended = || CallError::because(Fault::SessionNotFound, Reason::Public(PIN_ENDED));
+        let is_probe = self.request.unslotted;
+        if self.pins
+            && self.is_grpc()
+            && !is_probe
+            && self
+                .connection
+                .with_pins(|pins| pins.take_unreported(&self.key))
+        {
+            return Err(pin_ended());
+        }
         let id = match self.pinned() {
             Pinned::Session(id) => id,
             // Boxed, because most calls don't need its memory.
@@ -310,10 +323,13 @@ impl<J: SessionService> Lookup<'_, J> {
                 .with_pins(|pins| pins.reports_end(&self.key));
         let found = self.join(id).await;
         match self.unpin_if_ended(id, found) {
-            Ok(None) if reports_end => Err(CallError::because(
-                Fault::SessionNotFound,
-                Reason::Public(PIN_ENDED),
-            )),
+            // The application doesn't see the result of a health check or of reflection.
+            Ok(None) if reports_end && is_probe => {
+                self.connection
+                    .with_pins(|pins| pins.defer_report(&self.key));
+                Ok(None)
+            }
+            Ok(None) if reports_end => Err(pin_ended()),
             found => found,
         }
     }
