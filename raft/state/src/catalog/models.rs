@@ -270,6 +270,8 @@ impl Catalog {
                 .iter()
                 .all(|model| is_model_name(&model.id) && known.allows(&model.id));
         ensure(is_valid, || "the list of models is invalid".to_owned())?;
+        let replaced = gone.iter().chain(list.is_some().then_some(&worker));
+        let previous = Vec::from_iter(replaced.filter_map(|id| known.by_worker.get(id)?.clone()));
         let mut models = Models::clone(known);
         for id in gone {
             models.by_worker.remove(id);
@@ -281,7 +283,11 @@ impl Catalog {
             models.forgotten.retain(|name| find(list, name).is_none());
         }
         models.by_worker.insert(worker, list);
-        let dropped = models.trim();
+        let mut dropped = models.trim();
+        let previous = previous.iter().flat_map(|list| list.iter());
+        let unlisted =
+            previous.filter(|model| self.has_safe_defaults() && models.find(&model.id).is_none());
+        dropped.extend(unlisted.map(|model| base_name(&model.id).to_owned()));
         self.store_models(version, models, dropped);
         Ok(())
     }
