@@ -12,7 +12,7 @@ use std::time::Duration;
 
 /// The consequence for a version with sessions.
 pub const VERSION_IS_SHARED: &str =
-    "new versions default to shared sessions and `--pin connection`, as in 0.8.0";
+    "a new version has `--pin connection`, and is shared unless it has --private, as in 0.8.0";
 
 /// The consequence for a client key.
 pub const KEY_MANAGES: &str =

@@ -51,7 +51,15 @@ pub(super) async fn create(
             "copying the settings of version {source}; --from {NO_SOURCE} starts from the defaults"
         ));
     }
-    request.policy = Some(merge(flags, chosen(source)));
+    let copied = chosen(source);
+    if copied.stateless && flags.needs_sessions() {
+        let source = printable(label(source));
+        let text = format!(
+            "version {source} is stateless, and so is its copy: for a version with sessions, add --from {NO_SOURCE}"
+        );
+        return Err(CommandError::new(Code::Usage, text));
+    }
+    request.policy = Some(merge(flags, copied));
     let new = into_reply(api, client.create_version(request).await)?;
     copy_limit_and_regions(api, client, source, new).await
 }
@@ -132,7 +140,8 @@ fn merge(flags: &Policy, mut old: pb::VersionPolicy) -> pb::VersionPolicy {
         };
     }
     // A session key makes a version shared, unless it was private by an explicit flag.
-    if flags.shared || old.shared_names && !new.session_key.is_empty() {
+    let is_implied = old.shared_names || old.session_key == "subject";
+    if flags.shared || is_implied && !new.session_key.is_empty() {
         old.private = false;
     }
     if flags.shared && old.session_key == "subject" {

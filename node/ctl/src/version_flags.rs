@@ -308,6 +308,22 @@ impl Policy {
             .find_map(|(flag, differs)| differs.then_some(flag))
     }
 
+    /// Whether a flag applies only to a version with sessions.
+    pub(super) fn needs_sessions(&self) -> bool {
+        let given = self.message();
+        let times = [
+            given.window_ms,
+            given.window_max_ms,
+            given.idle_ms,
+            given.protect_ms,
+        ];
+        let texts = [given.pin, given.session_header, given.session_key];
+        self.shared
+            || self.private
+            || times.iter().any(Option::is_some)
+            || texts.iter().any(|text| !text.is_empty())
+    }
+
     /// Rejects the contradiction that clap can't express.
     pub(super) fn check(&self) -> Result<(), CommandError> {
         if self.shared && self.session_key.as_deref() == Some("subject") {

@@ -18,7 +18,7 @@ const COMMANDS: [&[&str]; 7] = [
     ],
     &["version set OLD --regions us"],
     &["worker drain old"],
-    &["key revoke KEY"],
+    &["key revoke KEY --keep-calls"],
 ];
 
 /// Proves C-RSM-1b.
@@ -147,6 +147,12 @@ fn o_cmd_2_new_version_copies_the_newest_unless_from_names_another() {
         let retrying =
             admin("version create --function lab --from c --affinity header:x-user").await;
         assert_eq!(retrying["policy"]["retry"], true);
+
+        let private = ["version", "create", "--function", "lab", "--private"];
+        assert!(fixture.admin_error(&private).await.contains("--from none"));
+        admin("version create --function lab --name d --from none --session-key subject").await;
+        let rooms = admin("version create --function lab --session-key query:room").await;
+        assert_eq!(rooms["policy"]["private"], false);
 
         let unknown = ["version", "create", "--function", "lab", "--from", "v9"];
         assert!(fixture.admin_error(&unknown).await.contains("v9"));
