@@ -19,6 +19,7 @@ const TRUST_SHORT: &[&str] = &[
     "account",
     "subjects",
     "claims",
+    "manage",
 ];
 
 const TRUST: &[&str] = &[

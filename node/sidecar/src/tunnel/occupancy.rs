@@ -1,4 +1,4 @@
-//! Decides whether a worker with `--on-end` has room for a session while others are still being released (K-END-1d).
+//! Decides whether a worker with `--on-end` has capacity for a session while others are still being released (K-END-1d).
 
 use pontoon_proto::id::RequestId;
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ pub(crate) struct Occupancy {
 }
 
 impl Occupancy {
-    /// Lets a session reach the worker if there is room. `sessions` is the number of those with a slot.
+    /// Lets a session reach the worker if there is capacity. `sessions` is the number of those with a slot.
     pub(super) fn try_start(&mut self, id: RequestId, sessions: usize) -> bool {
         let occupied = sessions.saturating_sub(self.waiting.len()) + self.releasing;
         if self.releasing == 0 || occupied < self.slots as usize {

@@ -1,4 +1,4 @@
-//! Notifies the worker of a session's end (`--on-end`), and keeps new sessions waiting until that has freed their room (K-END-1d).
+//! Notifies the worker of a session's end (`--on-end`), and keeps new sessions waiting until that has freed their slots (K-END-1d).
 
 use crate::incarnation::WorkerIncarnation;
 use crate::timeouts;
@@ -13,8 +13,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const ATTEMPTS: u32 = 3;
 
 impl WorkerIncarnation {
-    /// Waits briefly until the worker has room for a session, and returns whether it has.
-    pub(super) async fn await_room(&self, id: RequestId) -> bool {
+    /// Waits briefly until the worker has capacity for a session, and returns whether it has.
+    pub(super) async fn await_capacity(&self, id: RequestId) -> bool {
         let wait = async {
             loop {
                 let released = self.released.notified();
@@ -34,7 +34,7 @@ impl WorkerIncarnation {
                 .is_some()
     }
 
-    /// Reports the end of a session that `Occupancy::releasing` counts, and then frees its room.
+    /// Reports the end of a session that `Occupancy::releasing` counts, and then frees its slot.
     pub(crate) async fn release(&self, id: RequestId, reason: &str) {
         self.post_end(id, reason).await;
         self.lock().occupancy.releasing -= 1;
@@ -54,13 +54,13 @@ impl WorkerIncarnation {
                 return;
             }
             let json = serde_json::json!({ "request_id": id.to_string(), "reason": reason });
-            let told =
+            let cause =
                 match http::send_json(::http::Method::POST, url, json.to_string(), TIMEOUT).await {
                     Ok(status) if status.is_success() => return,
                     Ok(status) => format!("status {status}"),
                     Err(error) => error.to_string(),
                 };
-            tracing::warn!(session = %id, told, attempt, "the POST to --on-end failed");
+            tracing::warn!(session = %id, cause, attempt, "the POST to --on-end failed");
         }
     }
 }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// The error for a session whose slot is still in use by its predecessor.
 const BUSY: &str = "a call of the slot's previous session is still in flight";
 
-/// The error for a session that the worker has no room for yet.
+/// The error for a session that the worker has no capacity for yet.
 const RELEASING: &str = "--on-end has not finished for an earlier session";
 
 impl WorkerIncarnation {
@@ -147,7 +147,7 @@ impl WorkerIncarnation {
         };
         let up = match &handover {
             Some(handover) if !handover.over().await => Err(BUSY.to_owned()),
-            _ if !self.await_room(order.id).await => Err(RELEASING.to_owned()),
+            _ if !self.await_capacity(order.id).await => Err(RELEASING.to_owned()),
             _ => abort
                 .run_until_cancelled(up)
                 .await

@@ -255,7 +255,7 @@ pub(super) fn workers(
         .ok_or(fault)
 }
 
-/// Whether a worker of any version of a function has listed a model. A server must not answer for it with another one (C-MOD-8b).
+/// Whether a worker of any version of a function has listed a model. A server must not substitute another one (C-MOD-8b).
 pub(super) fn was_listed(catalog: &Catalog, function: FunctionId, model: &str) -> bool {
     let mut all = catalog
         .versions_of(function)

@@ -14,7 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 pub(crate) const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
-/// A hash of the headers that name a proxy's client, whoever has sent them; 0 without any.
+/// A hash of the headers that name a proxy's client, from any sender; 0 without any.
 pub(crate) fn hash(headers: &HeaderMap) -> u64 {
     let values = headers
         .get_all(FOR)
