@@ -18,3 +18,6 @@ pub const CHECKSUM_FORMAT: u16 = 10;
 /// Private sessions with shared names, strict pins, the permission to manage a model server, revocations that abort calls, and
 /// forgotten models.
 pub const SAFE_DEFAULTS_FORMAT: u16 = 13;
+
+/// The first format in which a directory applies the per-user limit to the sessions of a returning worker.
+pub const RETURN_LIMIT_FORMAT: u16 = 13;

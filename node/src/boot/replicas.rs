@@ -150,6 +150,13 @@ impl Directories for Replicas {
         self.cluster.catalog().state().protect(version)
     }
 
+    fn per_user(&self, version: VersionId) -> Option<u32> {
+        let catalog = self.cluster.catalog().state();
+        catalog
+            .per_user(version)
+            .filter(|_| catalog.format() >= pontoon_proto::format::RETURN_LIMIT_FORMAT)
+    }
+
     fn slots(&self, version: VersionId) -> Option<u32> {
         Some(
             self.cluster

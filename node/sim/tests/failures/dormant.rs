@@ -198,3 +198,38 @@ fn k_att_9_operator_commands_end_dormant_sessions_permanently() {
         });
     }
 }
+
+/// Proves C-QUE-2c.
+#[test]
+fn user_holds_one_protected_slot_after_her_machine_has_returned() {
+    run(async |sim| {
+        let policy = [
+            "--slots",
+            "1",
+            "--per-user",
+            "1",
+            "--protect",
+            "8h",
+            "--grace",
+            "5s",
+            "--wait",
+            "3s",
+        ];
+        let setup = Setup::start(&sim, &pontoon_sim::Cluster::ONE_REGION, &policy).await;
+        let node = &setup.cluster.nodes()[0];
+        let open = async |function| setup.client.sum(node, function, &[]).await;
+        let old = open(&setup.function).await.session();
+        let machine = setup.sidecar.worker.machine().ip();
+        sim.advance(secs(1)).await;
+        sim.network().set_isolated(machine, true);
+        pontoon_sim::Sidecar::attach(&setup.cluster, &setup.function, "other", "eu", &[]).await;
+        sim.advance(secs(30)).await;
+        let new = open(&setup.function).await.session();
+        sim.network().set_isolated(machine, false);
+        sim.advance(secs(30)).await;
+        assert_eq!(setup.session(&old).await["state"], "held");
+        let bob = setup.function.for_user(&setup.cluster, "bob").await;
+        assert_eq!(open(&bob).await.worker(), "worker");
+        assert_eq!(setup.call(node, &new).await.sum(), 2);
+    });
+}

@@ -287,6 +287,16 @@ pub enum Command {
         /// The session.
         id: RequestId,
     },
+    /// Attaches a worker of a version with a per-user limit. If it was dormant, its sessions beyond that limit become preemptible. From
+    /// format 13 on.
+    AdmitLimited {
+        /// The command that attaches it.
+        admit: Box<Command>,
+        /// The worker.
+        worker: WorkerId,
+        /// The version's `--per-user`.
+        per_user: u32,
+    },
 }
 
 /// The terms of one worker.

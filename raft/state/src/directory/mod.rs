@@ -193,6 +193,11 @@ impl Step<'_> {
                 worker,
                 terms,
             } => self.admit_with_terms(*admit, worker, terms),
+            Command::AdmitLimited {
+                admit,
+                worker,
+                per_user,
+            } => self.admit_limited(*admit, worker, per_user),
             Command::Interrupt { id } => self.interrupt(id),
             Command::Identify { id } => self.identify(id),
             Command::EndDormant { id } => self.end_dormant(id),

@@ -3,15 +3,17 @@
 //! A user is an [`Owner`] of one tenant on one version. Only opens from format 8 on name theirs. The records here exist while an open
 //! waits, or until a session that was opened under a limit ends.
 
-use super::command::{EndReason, Owner, Reply, UserId};
+use super::command::{Command, EndReason, Owner, Reply, UserId};
+use super::precedence::Precedence;
 use super::queue::{QUEUE_MAX, QUEUE_TENANT_MAX};
-use super::session::Session;
+use super::session::{Hold, Session};
 use super::{Directory, Step};
 use crate::format::{RESERVATION_FORMAT, SCHEDULER_FORMAT};
 use crate::machine::Clock;
 use imbl::{OrdMap, OrdSet};
-use pontoon_proto::id::{RequestId, TenantId, VersionId};
+use pontoon_proto::id::{RequestId, TenantId, VersionId, WorkerId};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use uuid::Uuid;
 
@@ -225,7 +227,66 @@ impl Directory {
     }
 }
 
+/// A session's place among those that yield to their user.
+fn yielding_order(session: &Session, hold: Hold) -> (bool, Option<Precedence>, Clock, RequestId) {
+    (
+        !session.is_takeable(),
+        session.precedence(),
+        hold.since,
+        session.id,
+    )
+}
+
 impl Step<'_> {
+    /// Attaches a worker. Its sessions have not counted while it was dormant, so their users may now exceed the limit (C-QUE-2c).
+    pub(super) fn admit_limited(&mut self, admit: Command, worker: WorkerId, limit: u32) -> Reply {
+        let was_dormant = self.state.is_dormant(worker);
+        let reply = self.run(admit);
+        let Some(version) = self
+            .state
+            .worker(worker)
+            .filter(|_| was_dormant)
+            .map(|worker| worker.version)
+        else {
+            return reply;
+        };
+        let state = &*self.state;
+        let mut returned = BTreeMap::<UserId, Vec<_>>::new();
+        for session in state
+            .sessions_of(worker)
+            .filter(|session| !session.is_takeable() && state.yields_to_its_user(session))
+        {
+            if let Some((user, hold)) = state
+                .access
+                .users
+                .records
+                .limited
+                .get(&session.id)
+                .zip(state.hold(session))
+            {
+                returned
+                    .entry(*user)
+                    .or_default()
+                    .push(yielding_order(session, hold));
+            }
+        }
+        for ((version, tenant, owner), mut sessions) in returned {
+            let excess = self
+                .state
+                .slots_of_user(version, tenant, owner, |_| true)
+                .saturating_sub(limit);
+            sessions.sort_unstable();
+            for (.., id) in sessions.into_iter().take(excess as usize) {
+                if let Some(settled) = self.settled_session(id) {
+                    self.put_session(settled);
+                }
+                self.keep(id);
+            }
+        }
+        self.serve(version);
+        reply
+    }
+
     pub(super) fn interrupt(&mut self, id: RequestId) -> Reply {
         if let Some(session) = self.state.session(id) {
             self.await_client(id, self.now().after(session.window()));
@@ -255,12 +316,7 @@ impl Step<'_> {
                 .hold(session)
                 .filter(|_| self.state.yields_to_its_user(session))
             {
-                Some(hold) => preemptible.push((
-                    !session.is_takeable(),
-                    session.precedence(),
-                    hold.since,
-                    session.id,
-                )),
+                Some(hold) => preemptible.push(yielding_order(session, hold)),
                 None => held += 1,
             }
         }

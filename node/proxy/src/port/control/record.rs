@@ -184,6 +184,17 @@ impl<'a> Control<'a> {
             },
             None => command,
         };
+        let command = match directories
+            .per_user(grant.version)
+            .filter(|_| !grant.stateless)
+        {
+            Some(per_user) => Command::AdmitLimited {
+                admit: Box::new(command),
+                worker: self.hello.worker,
+                per_user,
+            },
+            None => command,
+        };
         let reply = directories.propose(self.hello.region, command, timeouts::SIDECAR_GROUP);
         Box::pin(async move { attach_result(reply.await, grant.version) })
     }

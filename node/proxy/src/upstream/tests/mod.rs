@@ -219,6 +219,10 @@ impl Directories for Seen {
         Duration::ZERO
     }
 
+    fn per_user(&self, _version: VersionId) -> Option<u32> {
+        None
+    }
+
     fn slots(&self, _version: VersionId) -> Option<u32> {
         None
     }

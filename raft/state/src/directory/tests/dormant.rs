@@ -196,3 +196,49 @@ proptest! {
         }
     }
 }
+
+/// Proves C-QUE-2c.
+#[test]
+fn returned_sessions_beyond_their_users_limit_become_preemptible_oldest_first() {
+    // Session 3 keeps its client. The user has `others` more at another worker.
+    for (limit, others, was_dormant, expected) in [
+        (4, 1, true, [false, false, false]),
+        (3, 1, true, [false, true, false]),
+        (3, 3, true, [true, true, false]),
+        (1, 0, false, [false, false, false]),
+    ] {
+        let mut world = World::of(pontoon_proto::format::RETURN_LIMIT_FORMAT);
+        world.apply(attach(1, SIDECAR, true));
+        for number in 1..=3 {
+            super::users::open_as(&mut world, 1, 1, Some(3), number);
+        }
+        for number in [2, 1] {
+            world.pass(1_000);
+            world.apply(depart(number, 9, 3_600_000));
+        }
+        world.apply(close(1, false));
+        world.pass(if was_dormant { GRACE_MS } else { 1 });
+        world.attach(2, 4, at(1, 1), 1);
+        for number in 0..others {
+            super::users::open_as(&mut world, 1, 1, Some(3), 10 + number);
+        }
+        let reply = world.apply(Command::AdmitLimited {
+            admit: Box::new(attach(2, SIDECAR, true)),
+            worker: worker(1),
+            per_user: limit,
+        });
+        assert_eq!(reply, Reply::Attached);
+        let is_preemptible = |number| {
+            world
+                .state
+                .session(session(number))
+                .expect("it lives")
+                .is_takeable()
+        };
+        assert_eq!(
+            [1, 2, 3].map(is_preemptible),
+            expected,
+            "limit {limit}, {others} others"
+        );
+    }
+}

@@ -218,6 +218,15 @@ fn commands() -> Vec<Command> {
         },
         Command::Identify { id },
         Command::EndDormant { id },
+        Command::AdmitLimited {
+            admit: Box::new(super::terms::admit(
+                9,
+                5_000,
+                crate::directory::command::Recycling::Off,
+            )),
+            worker: super::script::worker(9),
+            per_user: 2,
+        },
     ]
 }
 
