@@ -26,6 +26,8 @@ const POLLS_MAX: u32 = 60;
 /// The texts of a service's unit and of its environment file.
 pub(super) struct ServiceFiles {
     pub(super) unit: String,
+    /// The unit that delays a shutdown; `None` leaves it as it is.
+    pub(super) guard: Option<String>,
     pub(super) environment: Vec<u8>,
 }
 
@@ -33,6 +35,7 @@ impl Service {
     pub(super) fn installed_texts(&self) -> Option<ServiceFiles> {
         Some(ServiceFiles {
             unit: fs::read_to_string(&self.unit).ok()?,
+            guard: fs::read_to_string(self.guard_file()).ok(),
             environment: fs::read(self.directory.join("environment")).ok()?,
         })
     }
@@ -101,6 +104,9 @@ impl Service {
         )?;
         fs::rename(binary, self.binary()).map_err(failed(&self.binary()))?;
         write(&self.unit, &texts.unit, 0o644)?;
+        if let Some(guard) = &texts.guard {
+            write(&self.guard_file(), guard, 0o644)?;
+        }
         run("systemctl", &["daemon-reload"]).map(drop)
     }
 

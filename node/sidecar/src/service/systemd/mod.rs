@@ -168,13 +168,24 @@ impl Service {
         self.directory.join("pontoon")
     }
 
+    /// The name of the unit that delays a shutdown for the drain.
+    fn guard(&self) -> String {
+        format!("drain-{}.service", self.name)
+    }
+
+    fn guard_file(&self) -> PathBuf {
+        self.unit.with_file_name(self.guard())
+    }
+
     fn systemctl(&self, verb: &str) -> Result<String, Stop> {
         run("systemctl", &[verb, &format!("{}.service", self.name)])
     }
 
     /// The installed settings, with only the sidecar's own variables, and the user's name.
     fn plan(&self) -> Option<(Plan, String)> {
-        let ServiceFiles { unit, environment } = self.installed_texts()?;
+        let ServiceFiles {
+            unit, environment, ..
+        } = self.installed_texts()?;
         let arguments = unit::arguments(&unit)?;
         let plan = Plan {
             options: parse(&arguments)?,
@@ -190,6 +201,8 @@ impl Service {
     fn remove(&self) -> Result<(), Stop> {
         self.systemctl("stop")?;
         self.systemctl("disable")?;
+        let _or_absent = run("systemctl", &["stop", &self.guard()]);
+        let _or_absent = fs::remove_file(self.guard_file());
         fs::remove_file(&self.unit).map_err(failed(&self.unit))?;
         fs::remove_dir_all(&self.directory).map_err(failed(&self.directory))?;
         run("systemctl", &["daemon-reload"]).map(drop)
@@ -350,7 +363,9 @@ fn upgrade(given: &Variables) -> Result<(), Stop> {
                 "Upgrading {name}, with its options and its token."
             )),
         }
-        let ServiceFiles { unit, environment } = service.installed_texts().ok_or_else(edited)?;
+        let ServiceFiles {
+            unit, environment, ..
+        } = service.installed_texts().ok_or_else(edited)?;
         result = Ok(apply(
             service,
             plan,
@@ -423,6 +438,7 @@ fn apply(
     let has_group = |group: &&str| run("getent", &["group", group]).is_ok();
     let groups: Vec<&str> = GPU_GROUPS.into_iter().filter(has_group).collect();
     let mut texts = ServiceFiles {
+        guard: kept_unit.is_none().then(|| unit::guard(service, &plan)),
         unit: kept_unit.unwrap_or_else(|| unit::text(service, user, &groups, &plan)),
         environment,
     };

@@ -3,6 +3,9 @@
 use super::user::User;
 use super::{Plan, Service};
 
+/// How long a drain may delay a shutdown without `--drain-timeout`. Spot machines get about 30 s for all of it.
+const SHUTDOWN_DELAY_SECONDS: u64 = 20;
+
 pub(super) fn text(service: &Service, user: &User, groups: &[&str], plan: &Plan) -> String {
     let Plan {
         arguments, options, ..
@@ -19,9 +22,15 @@ pub(super) fn text(service: &Service, user: &User, groups: &[&str], plan: &Plan)
         "# Written by `pontoon sidecar --install`, which replaces it. Keep your changes in `systemctl edit {name}`.
 [Unit]
 Description=Pontoon sidecar
-Wants=network-online.target
+Wants=network-online.target {guard}
 # A node on this machine stops later, so that the drain can end.
 After=network-online.target pontoon.service
+# Without its default dependencies, the sidecar doesn't wait for multi-user.target to stop. So that target can wait for the drain.
+DefaultDependencies=no
+Requires=sysinit.target
+After=sysinit.target basic.target
+Conflicts=shutdown.target
+Before=shutdown.target
 StartLimitIntervalSec=0
 
 [Service]
@@ -48,6 +57,7 @@ NoNewPrivileges=yes
 [Install]
 WantedBy=multi-user.target
 ",
+        guard = service.guard(),
         user = user.name,
         group = user.gid,
         groups = groups.join(" "),
@@ -57,6 +67,34 @@ WantedBy=multi-user.target
         directory = plain(&plan.directory.to_string_lossy()),
         arguments = quoted.collect::<String>(),
         timeout = options.drain_timeout.as_secs().saturating_add(30),
+    )
+}
+
+/// The unit that makes other services wait for the sidecar's drain at a shutdown (K-OPS-5).
+///
+/// The packaged unit starts it with `systemd-run` instead. Here that would run as root with the worker's variables, such as a library path.
+pub(super) fn guard(service: &Service, plan: &Plan) -> String {
+    let mut options = plan.arguments.iter().take_while(|word| *word != "--");
+    let has_timeout = options.any(|word| word.split('=').next() == Some("--drain-timeout"));
+    // A timeout of 0 would be infinite.
+    let timeout = if has_timeout {
+        plan.options.drain_timeout.as_secs().max(1)
+    } else {
+        SHUTDOWN_DELAY_SECONDS
+    };
+    format!(
+        "# Written by `pontoon sidecar --install`. At a shutdown, other services, such as the model server, wait until this unit has stopped.
+[Unit]
+Description=Drain of {name}.service
+After=multi-user.target default.target
+
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStop=sh -c 'while systemctl show -p MainPID {name}.service | grep -qv =0; do sleep 0.2; done'
+TimeoutStopSec={timeout}
+",
+        name = service.name
     )
 }
 
@@ -126,6 +164,30 @@ mod tests {
         let expected = r#"ExecStart=/usr/local/lib/s/pontoon sidecar "--worker" "a:1" "--canary" "$$HOME\"%%h\n\\" "--" "serve" "--user" "bob""#;
         assert!(text.lines().any(|line| line == expected), "{text}");
         assert_eq!(arguments(&text), Some(kept));
+    }
+
+    #[test]
+    fn k_ops_5_shutdown_waits_for_20_s_or_the_given_drain_timeout() {
+        for (words, expected) in [
+            ("--worker a:1", "20"),
+            ("--worker a:1 --drain-timeout 2m", "120"),
+            ("--worker a:1 --drain-timeout=0", "1"),
+            ("--worker a:1 -- serve --drain-timeout 9", "20"),
+        ] {
+            let arguments = Vec::from_iter(words.split(' ').map(str::to_owned));
+            let plan = Plan {
+                options: parse(&arguments).unwrap(),
+                arguments,
+                variables: Default::default(),
+                directory: "/".into(),
+            };
+            let unit = guard(&Service::named("s".to_owned()), &plan);
+            assert_eq!(
+                value(&unit, "TimeoutStopSec").as_deref(),
+                Some(expected),
+                "{words}"
+            );
+        }
     }
 
     #[test]
