@@ -59,6 +59,8 @@ pub struct Settings {
     pub hosts: Vec<String>,
     /// `clients.function_domain`.
     pub function_domain: Option<String>,
+    /// `dns_service.zone`, with a leading dot.
+    pub zone: Option<String>,
     /// The error while an order is due and this node can't reach the CA.
     pub unreachable: Mutex<Option<String>>,
     /// Those of `hosts` that are in the zone of `[dns_service]`, until they have a certificate.
@@ -124,7 +126,7 @@ async fn keep_current(catalog: Group<Catalog>, settings: Arc<Settings>) {
     let mut changed = catalog.changed();
     let mut backoff = UNREACHABLE;
     loop {
-        settings.check_delegations(&catalog.state()).await;
+        settings.check_delegations(&catalog.state(), started).await;
         let state = catalog.state();
         let acme = state.acme();
         let facts = schedule::Facts {

@@ -30,7 +30,18 @@ impl Settings {
 
     /// The hosts that this node orders for, each with whether `pontoon cert renew` includes it by default.
     pub fn renewable<'a>(&'a self, acme: &'a Acme) -> impl Iterator<Item = (&'a str, bool)> {
-        let is_default = |host: &Host| host.function.is_none() || !host.error.is_empty();
+        // While a host waits for its delegation, the command is meant for that. The CA limits the renewals of the others.
+        let is_waiting = self.hosts.iter().any(|name| {
+            self.delegation(name).is_some()
+                && acme
+                    .hosts
+                    .get(name)
+                    .is_none_or(|host| host.issued.is_none())
+        });
+        let is_default = move |host: &Host| {
+            !host.error.is_empty()
+                || host.function.is_none() && !(is_waiting && host.issued.is_some())
+        };
         self.wanted(acme)
             .map(move |(name, host)| (name, host.is_none_or(is_default)))
     }

@@ -64,6 +64,7 @@ pub(super) fn check(raw: &Raw) -> Result<Option<Settings>, ConfigError> {
         .map(|host| (host.clone(), Delegation::Pending));
     Ok(Some(Settings {
         delegations: parking_lot::Mutex::new(delegations.collect()),
+        zone,
         email,
         unreachable: Default::default(),
         directory: directory.to_owned(),

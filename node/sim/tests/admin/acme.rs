@@ -31,6 +31,7 @@ fn settings() -> Arc<Settings> {
         function_domain: None,
         unreachable: Default::default(),
         delegations: Default::default(),
+        zone: None,
     })
 }
 
