@@ -97,7 +97,7 @@ fn serve_dns(config: &mut Raw, public_ip: IpAddr, region: &str) -> Result<(), Co
         usage("--serve-dns needs a DNS name as --host, such as gw.example.com".to_owned())
     })?;
     config.dns_service.listen = Some(SocketAddr::new(
-        machine::dns_address(public_ip)?,
+        machine::dns_address(&config.dns_service, public_ip, None)?,
         machine::DNS_PORT,
     ));
     config.dns_service.zone = Some(zone.clone());
@@ -144,17 +144,12 @@ pub(super) async fn restored(options: &Options, directory: &Path, backup: &Path)
     };
     let nodes = options.nodes(&defaults)?;
     // On the old machine, the DNS server keeps its address.
-    let dns_ip = old.dns_service.listen.map(|listen| listen.ip());
-    let public_ip = options.public_ip.or(defaults.public_ip);
-    let dns_ip = match (dns_ip, public_ip) {
-        (Some(old), _)
-            if machine::has_address(old)
-                && !options.public_ip.is_some_and(machine::has_address) =>
-        {
-            old
-        }
-        (Some(_), Some(public_ip)) => machine::dns_address(public_ip)?,
-        _ => nodes[0].private_ip,
+    let arrival = old.dns_service.listen.map(|listen| listen.ip());
+    let dns_ip = match (arrival, options.public_ip.or(defaults.public_ip)) {
+        (Some(_), Some(public_ip)) => machine::dns_address(&old.dns_service, public_ip, arrival)?,
+        _ => arrival
+            .filter(|ip| machine::has_address(*ip))
+            .unwrap_or(nodes[0].private_ip),
     };
     let mut shared = source.settings(&nodes[0].region, dns_ip);
     shared.config.cluster.name = source.cluster_name()?;

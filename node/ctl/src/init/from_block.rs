@@ -18,6 +18,7 @@ use crate::target::{self, Contexts, Target};
 use pontoon_net::discovery::is_label;
 use pontoon_net::socket::TcpListener;
 use pontoon_net::{clock, text};
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -45,8 +46,14 @@ pub(super) async fn run(options: &Options, directory: &Path, mut contents: Files
             require_never_admitted(&client, &earlier.name, directory).await?;
         }
     }
-    require_can_join(&client, &config).await?;
-    choose_dns_address(&mut config)?;
+    let accepted_at = require_can_join(&client, &config).await?;
+    if let Some(listen) = config.dns_service.listen {
+        let ip_of = |address: &Option<String>| host_of(address.as_deref()?)?.parse::<IpAddr>().ok();
+        let public = ip_of(&config.advertise.client).unwrap_or(listen.ip());
+        let arrival = accepted_at.filter(|_| ip_of(&config.advertise.peer) == Some(public));
+        let ip = machine::dns_address(&config.dns_service, public, arrival)?;
+        config.dns_service.listen = Some((ip, listen.port()).into());
+    }
     contents.insert("node.toml".to_owned(), layout::render(&config, &explicit)?);
     if let Some(earlier) = &earlier {
         remove(earlier, directory)?;
@@ -105,20 +112,6 @@ fn configuration(contents: &Files, directory: &Path) -> Result<(Raw, toml::Table
         file.set_path(&mut config, path);
     }
     Ok((config, explicit))
-}
-
-/// Keeps an address that the operator has chosen, if this machine has it.
-fn choose_dns_address(config: &mut Raw) -> Result<(), CommandError> {
-    let host = config.advertise.client.as_deref().and_then(host_of);
-    let dns = &mut config.dns_service;
-    if let Some(listen) = &mut dns.listen
-        && !listen.ip().is_unspecified()
-        && (dns.name_servers.is_empty() || !machine::has_address(listen.ip()))
-    {
-        let public = host.and_then(|host| host.parse().ok());
-        listen.set_ip(machine::dns_address(public.unwrap_or(listen.ip()))?);
-    }
-    Ok(())
 }
 
 fn is_node_file(name: &str) -> bool {
@@ -190,8 +183,9 @@ async fn require_never_admitted(
     )))
 }
 
-/// Listens on the node's peer port, and has the cluster connect to it.
-async fn require_can_join(client: &Client, config: &Raw) -> Result<(), CommandError> {
+/// Listens on the node's peer port, and has the cluster connect to it. Returns the local address of that connection, unless it has come
+/// through a proxy on this machine.
+async fn require_can_join(client: &Client, config: &Raw) -> Result<Option<IpAddr>, CommandError> {
     let listen = config.listen.peer;
     let peer = config.advertise.peer.clone().unwrap_or(listen.to_string());
     let listener = TcpListener::bind(listen);
@@ -218,15 +212,15 @@ async fn require_can_join(client: &Client, config: &Raw) -> Result<(), CommandEr
         );
         return Err(CommandError::new(Code::Unreachable, text));
     }
-    if clock::within(ACCEPT_TIMEOUT, listener.accept())
-        .await
-        .is_none()
-    {
+    let Some(accepted) = clock::within(ACCEPT_TIMEOUT, listener.accept()).await else {
         return Err(usage(format!(
             "nothing was changed, because {peer} leads to another machine: print a block with this machine's address"
         )));
-    }
-    Ok(())
+    };
+    let local = accepted.and_then(|(stream, _)| stream.local_addr()).ok();
+    Ok(local
+        .map(|local| local.ip().to_canonical())
+        .filter(|ip| !ip.is_loopback()))
 }
 
 fn remove(earlier: &Earlier, directory: &Path) -> Result<(), CommandError> {

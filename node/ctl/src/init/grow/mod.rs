@@ -37,20 +37,21 @@ pub(super) async fn run(options: &Options, directory: &Path, public_ip: IpAddr) 
     let api = Target::local(&path).api();
     let is_advertised = check_running(&api, public_ip).await?;
     let dns = &source.config().dns_service;
-    let dns_port = match dns.listen {
-        None => options.serve_dns.then_some(machine::DNS_PORT),
-        // The glue record names the public address, so queries arrive there if this machine has it.
-        Some(listen) => {
-            let is_elsewhere = !listen.ip().is_unspecified() && listen.ip() != public_ip;
-            (is_elsewhere && dns.name_servers.is_empty() && machine::has_address(public_ip))
-                .then_some(listen.port())
-        }
+    let dns_port = dns
+        .listen
+        .map(|listen| listen.port())
+        .or(options.serve_dns.then_some(machine::DNS_PORT));
+    let address = |port| {
+        machine::dns_address(dns, public_ip, dns.listen.map(|listen| listen.ip()))
+            .map(|ip| SocketAddr::new(ip, port))
     };
+    let dns_address = dns_port.map(address).transpose()?;
     let change = Change {
         public_ip,
         private_ip: options.single_private_ip()?,
-        dns: dns_port
-            .map(|port| free_dns_address(public_ip, port))
+        dns: dns_address
+            .filter(|address| dns.listen != Some(*address))
+            .map(require_free)
             .transpose()?,
     };
     let old = text::read(&path).map_err(files::failed(&path))?;
@@ -66,7 +67,7 @@ pub(super) async fn run(options: &Options, directory: &Path, public_ip: IpAddr) 
         )
     };
     Ok(format!(
-        "{report}{}\nNext: pontoon init --join --public-ip IP --print | ssh root@IP pontoon init --from - --start\n",
+        "{report}{}\nNext: pontoon init --join --public-ip IP --print | ssh USER@IP sudo pontoon init --from - --start\n",
         next_steps::of_node(&config)
     ))
 }
@@ -112,8 +113,7 @@ async fn check_running(api: &ApiArgs, public_ip: IpAddr) -> Result<bool, Command
 }
 
 /// Tries the DNS server's address first, because a failed restart is an outage.
-fn free_dns_address(public_ip: IpAddr, port: u16) -> Result<SocketAddr, CommandError> {
-    let address = SocketAddr::new(machine::dns_address(public_ip)?, port);
+fn require_free(address: SocketAddr) -> Result<SocketAddr, CommandError> {
     let bound = UdpSocket::bind(address).and_then(|_| TcpListener::bind(address));
     bound.map(|_| address).map_err(|error| {
         unchanged(&format!("the DNS server can't listen on {address}: {error}; stop the program that uses that port, or allow this user to bind it (CAP_NET_BIND_SERVICE)"))
