@@ -8,6 +8,7 @@
 //! `command` runs many seeds, and `coverage` checks that they did enough.
 //! `docs/internals/simulation.md` lists the checks.
 
+mod bystander;
 mod clients;
 mod command;
 mod consensus;

@@ -1,8 +1,9 @@
 //! Partitions three continents, and checks that a session survives within its hold unless a call has needed it (K-ATT-9).
 //!
 //! The regions are up to 400 ms apart. Each has a worker, and users who call at their own node. Slots suffice for all, so no call
-//! needs another user's.
+//! needs another user's. A [`Bystander`] calls in the third region.
 
+use super::bystander::Bystander;
 use super::random::Random;
 use super::world::World;
 use futures::future::join_all;
@@ -97,6 +98,10 @@ pub(super) async fn check(world: &World) {
         world.count_if(latency > millis(125), "routes beyond 250 ms");
         world.sim.network().set_latency(one, other, latency);
     }
+    let region = random.below(3);
+    let bystander = Bystander::new(&cluster, &nodes[(region + 2) % 3]);
+    // The node's closes after a region's return must begin before the scenario ends.
+    cluster.set("limits.drain_notice_ms", 0);
     cluster.start_all().await;
     world.sim.advance(SETTLE).await;
     let function = Function::create(&cluster, "sums", &POLICY).await;
@@ -113,6 +118,7 @@ pub(super) async fn check(world: &World) {
             .await,
         );
     }
+    let local = bystander.attach(&cluster).await;
     let from = world.now() + secs(10);
     let duration = random.millis(5_000..35_000);
     let scenario = Scenario {
@@ -120,7 +126,7 @@ pub(super) async fn check(world: &World) {
         nodes,
         function,
         client: Client::new(&world.sim),
-        region: random.below(3),
+        region,
         cut: random.weighted(&[(4, Cut::Region), (1, Cut::Node), (1, Cut::Worker)]),
         flaps: duration > secs(22) && random.percent(60),
         from,
@@ -145,6 +151,12 @@ pub(super) async fn check(world: &World) {
                 .map(|user| scenario.keep_calling(user, random.fork()))
         ),
         scenario.stream(),
+        async {
+            scenario.advance_to(from - secs(1)).await;
+            bystander
+                .keep_calling(world, &local, scenario.end() + secs(5))
+                .await;
+        },
         scenario.partition(&sidecars[scenario.region]),
     );
     join_all(users.iter().map(|user| scenario.call_everywhere(user))).await;

@@ -353,7 +353,7 @@ impl Node {
             )
         });
         let state = self.state.lock();
-        let defaults: [(&str, toml::Value); 10] = [
+        let defaults: [(&str, toml::Value); 9] = [
             ("name", self.name.as_str().into()),
             ("region", self.region.as_str().into()),
             ("data_dir", (*state.directory.to_string_lossy()).into()),
@@ -367,7 +367,6 @@ impl Node {
                 "cluster.admin_token_sha256",
                 format!("{:x}", Sha256::digest(ADMIN_TOKEN)).into(),
             ),
-            ("limits.drain_notice_ms", 0.into()),
         ];
         let defaults = defaults.map(|(key, value)| (key.to_owned(), value));
         let mut file = toml::Table::new();

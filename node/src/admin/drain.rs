@@ -141,6 +141,9 @@ pub(super) fn fill_state(view: &mut pb::Node, state: &NodeState) {
     }
     .into();
     view.ready = state.ready;
+    view.serves_dns = state
+        .settings
+        .contains_key(pontoon_ctl::node_config::DNS_ZONE);
     view.calls = state.calls;
     view.connections = state.connections;
     view.sessions = state.sessions;

@@ -1,7 +1,7 @@
-//! Compares the nodes' reports about each other's client addresses (O-WRN-5) and about their city databases (O-DNS-4). Pure.
+//! Compares the nodes' reports about each other's client addresses and DNS servers (O-WRN-5), and about their city databases (O-DNS-4). Pure.
 
 use pontoon_ctl::findings::Kind;
-use pontoon_ctl::node_config::DNS_ZONE;
+use pontoon_ctl::node_config::{DNS_ZONE, host_of};
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::RegionId;
 use pontoon_proto::peer::NodeState;
@@ -26,17 +26,22 @@ impl<'a> Reporter<'a> {
             state,
         }
     }
-
-    fn reaches(&self, other: &Self) -> bool {
-        self.state.reached_clients.contains(&other.number)
-    }
 }
+
+/// Selects the nodes that a node has reached, and those that it has failed to reach, at one kind of port.
+type Probes = fn(&NodeState) -> [&[u64]; 2];
 
 pub(super) fn compare(nodes: &[Reporter<'_>]) -> Vec<pb::Warning> {
     let closed = nodes
         .iter()
         .filter_map(|node| closed_client_address(node, nodes));
-    closed.chain(missing_databases(nodes)).collect()
+    let silent = nodes
+        .iter()
+        .filter_map(|node| silent_name_server(node, nodes));
+    closed
+        .chain(silent)
+        .chain(missing_databases(nodes))
+        .collect()
 }
 
 /// A warning if only some of the nodes that serve DNS have a city database.
@@ -57,12 +62,10 @@ fn missing_databases(nodes: &[Reporter<'_>]) -> Option<pb::Warning> {
     })
 }
 
-/// A warning if a ready node's client address is closed to all other nodes, or to all those of other regions. Its neighbors may be
-/// behind the same firewall.
 fn closed_client_address(target: &Reporter<'_>, nodes: &[Reporter<'_>]) -> Option<pb::Warning> {
-    let of_all = || witnesses(target, nodes, |_, _| true);
-    let of_remote = || witnesses(target, nodes, |from, to| from.region != to.region);
-    let witnesses = of_all().or_else(of_remote).filter(|_| target.state.ready)?;
+    let witnesses = closed_to(target, nodes, |state| {
+        [&state.reached_clients, &state.unreached_clients]
+    })?;
     Some(pb::Warning {
         what: format!(
             "{witnesses} can't connect to {}, the client address of node {}, so its clients probably fail too",
@@ -76,21 +79,51 @@ fn closed_client_address(target: &Reporter<'_>, nodes: &[Reporter<'_>]) -> Optio
     })
 }
 
+fn silent_name_server(target: &Reporter<'_>, nodes: &[Reporter<'_>]) -> Option<pb::Warning> {
+    let witnesses = closed_to(target, nodes, |state| {
+        [&state.reached_name_servers, &state.unreached_name_servers]
+    })?;
+    Some(pb::Warning {
+        what: format!(
+            "the DNS server of node {} is unreachable: {witnesses} can't query it by UDP at {}",
+            target.name,
+            host_of(target.client).unwrap_or_default()
+        ),
+        cure: "open UDP and TCP port 53, or set dns_service.listen to the address at which that one arrives; for a deliberate firewall, \
+               set cluster.probe_client_addresses = false there"
+            .to_owned(),
+        kind: Kind::NameServer.into(),
+        subject: target.name.to_owned(),
+        ..Default::default()
+    })
+}
+
+/// The witnesses, if a ready node's port is closed to all other nodes, or to all those of other regions. Its neighbors may be behind the
+/// same firewall.
+fn closed_to(target: &Reporter<'_>, nodes: &[Reporter<'_>], probes: Probes) -> Option<String> {
+    let of_all = || witnesses(target, nodes, probes, |_, _| true);
+    let of_remote = || witnesses(target, nodes, probes, |from, to| from.region != to.region);
+    of_all().or_else(of_remote).filter(|_| target.state.ready)
+}
+
 /// The nodes that fail to reach `target` although they reach another, unless any node reaches it. Only some paths `count`.
 fn witnesses(
     target: &Reporter<'_>,
     nodes: &[Reporter<'_>],
+    probes: Probes,
     counts: fn(&Reporter<'_>, &Reporter<'_>) -> bool,
 ) -> Option<String> {
+    let reaches =
+        |from: &Reporter<'_>, to: &Reporter<'_>| probes(from.state)[0].contains(&to.number);
     let probers = || nodes.iter().filter(|node| counts(node, target));
     let witnesses = probers().filter(|node| {
-        node.state.unreached_clients.contains(&target.number)
+        probes(node.state)[1].contains(&target.number)
             && nodes
                 .iter()
-                .any(|other| counts(node, other) && node.reaches(other))
+                .any(|other| counts(node, other) && reaches(node, other))
     });
     let names = Vec::from_iter(witnesses.map(|node| node.name));
-    (!names.is_empty() && !probers().any(|node| node.reaches(target))).then(|| names.join(", "))
+    (!names.is_empty() && !probers().any(|node| reaches(node, target))).then(|| names.join(", "))
 }
 
 #[cfg(test)]
@@ -114,6 +147,7 @@ mod tests {
         Vec::from_iter(warnings.into_iter().map(|warning| warning.subject)).join(" ")
     }
 
+    /// Proves O-WRN-5b.
     #[test]
     fn o_wrn_5_address_is_reported_only_if_comparable_probes_succeed() {
         // Each word has one node's results: + is reached, - is not, and . was not probed.
@@ -142,11 +176,15 @@ mod tests {
                     ..NodeState::default()
                 }
             });
-            assert_eq!(
-                subjects(regions, &Vec::from_iter(states)),
-                expected,
-                "{regions}: {probes}"
-            );
+            let of_dns = states.clone().map(|state| NodeState {
+                ready: true,
+                reached_name_servers: state.reached_clients,
+                unreached_name_servers: state.unreached_clients,
+                ..NodeState::default()
+            });
+            for states in [Vec::from_iter(states), Vec::from_iter(of_dns)] {
+                assert_eq!(subjects(regions, &states), expected, "{regions}: {probes}");
+            }
         }
     }
 

@@ -2,7 +2,7 @@
 
 use super::functions::model_names;
 use super::{Context, FunctionStatus, state};
-use pontoon_proto::id::FunctionId;
+use pontoon_proto::id::{FunctionId, NodeBoot};
 use pontoon_proxy::health::Problem;
 use pontoon_proxy::peer::Counted;
 use pontoon_raft::catalog::command::{Version, VersionState};
@@ -32,6 +32,14 @@ impl Context {
         statuses: &BTreeMap<FunctionId, FunctionStatus>,
     ) -> Rows<'a> {
         let directories = self.cluster.local_directories();
+        let regions = self.cluster.regions().into_iter();
+        let stale = BTreeSet::from_iter(
+            regions
+                .filter(|(_, group)| !group.connected())
+                .map(|(region, _)| region),
+        );
+        let responds =
+            |at: NodeBoot| at.node == self.cluster.at().node || self.peers.state(at.node).is_some();
         let mut rows = Rows::new();
         let mut versions = BTreeMap::new();
         for version in functions.flat_map(|id| catalog.versions_of(id)) {
@@ -50,7 +58,11 @@ impl Context {
             versions.insert(version.id, (names, is_active));
         }
         for directory in &directories {
-            for worker in directory.workers() {
+            // A replica without a quorum doesn't learn that a worker is gone.
+            let is_reachable = |worker: &&Worker| {
+                !stale.contains(&directory.region()) || directory.attached(worker).any(responds)
+            };
+            for worker in directory.workers().filter(is_reachable) {
                 if let Some((listed, is_active)) = versions.get(&worker.version) {
                     let names = models_of(catalog, worker, listed);
                     self.add_worker(&mut rows, directory, worker, names, *is_active);

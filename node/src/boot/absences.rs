@@ -1,7 +1,7 @@
 //! Notices when another region has a ready node again, so that this node closes the connections that DNS sent here meanwhile
 //! (C-LSN-7).
 
-use super::dns::report;
+use super::dns::{BROWSER_CACHE, report};
 use super::facts;
 use super::parts::Parts;
 use pontoon_net::clock;
@@ -70,6 +70,8 @@ impl Presence {
 struct Watched {
     misses: u32,
     presence: Presence,
+    /// The end of its last absence, until browsers have forgotten that.
+    returned: Option<Instant>,
 }
 
 impl Watched {
@@ -96,6 +98,7 @@ pub(super) fn watch(parts: &Parts, draining: Draining) -> Arc<Absences> {
         .map_or(EXTERNAL_DNS, |_| config.drain_notice());
     let is_ready = facts::ready(parts, draining);
     let ended = Arc::clone(&absences);
+    let dns = parts.dns.clone();
     tasks::spawn(Kind::Critical, "absent regions", async move {
         let mut regions = BTreeMap::<RegionId, Watched>::new();
         let mut ticks = wakes::ticks(INTERVAL);
@@ -103,6 +106,7 @@ pub(super) fn watch(parts: &Parts, draining: Draining) -> Arc<Absences> {
             ticks.tick().await;
             let now = clock::now();
             let catalog = cluster.catalog().state();
+            let own = catalog.region_by_name(&config.region).map(|own| own.number);
             for region in catalog
                 .regions()
                 .filter(|region| region.name != config.region)
@@ -122,7 +126,30 @@ pub(super) fn watch(parts: &Parts, draining: Draining) -> Arc<Absences> {
                         region = region.name,
                         "a region is ready again; closing the client connections from its absence"
                     );
-                    ended.add(since.checked_sub(NOTICED_EARLIER).unwrap_or(since));
+                    let dns = dns.clone();
+                    // DNS would lead a client of this region here again.
+                    let is_foreign = move |client| {
+                        dns.as_ref()
+                            .and_then(|dns| dns.locate(client))
+                            .is_none_or(|home| Some(home) != own)
+                    };
+                    ended.add(
+                        since.checked_sub(NOTICED_EARLIER).unwrap_or(since),
+                        Box::new(is_foreign),
+                    );
+                    watched.returned = Some(now);
+                }
+                // Browsers have reconnected to the address in their caches.
+                let returned = watched.returned.take_if(|at| now >= *at + BROWSER_CACHE);
+                if let Some((since, dns)) = returned
+                    .zip(dns.clone())
+                    .filter(|_| watched.presence == Presence::Ready)
+                {
+                    let number = region.number;
+                    ended.add(
+                        since,
+                        Box::new(move |client| dns.locate(client) == Some(number)),
+                    );
                 }
             }
         }

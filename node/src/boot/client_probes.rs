@@ -1,23 +1,28 @@
-//! Probes the client addresses of the other nodes, because a node can't test its own from the outside (O-WRN-5).
+//! Probes the client addresses and the DNS servers of the other nodes, because a node can't test its own from the outside (O-WRN-5).
 //!
 //! Each node reports its results with its state, and `admin/node_warnings.rs` compares them.
 
 use crate::config::Config;
 use crate::config::raw::host_of;
+use crate::dns;
 use futures::future::join_all;
 use pontoon_net::socket::{self, TcpStream};
 use pontoon_net::{clock, tasks};
 use pontoon_proto::id::NodeId;
+use pontoon_proto::peer::NameServer;
 use pontoon_proxy::peer::Peers;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::Node;
 use pontoon_raft::cluster::Cluster;
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
-use std::net::SocketAddr;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+use trust_dns_resolver::proto::rr::Name;
+
+const DNS_PORT: u16 = 53;
 
 /// Two failed probes in a row are reported, so within twice the sum of these: 22 s. The timeout allows for a lost packet.
 const INTERVAL: Duration = Duration::from_secs(8);
@@ -28,6 +33,42 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct Results {
     pub(super) reached: Vec<u64>,
     pub(super) unreached: Vec<u64>,
+    /// Those whose last probe has failed.
+    failed: BTreeSet<NodeId>,
+}
+
+impl Results {
+    /// The results after one more round, which has `None` for a node that can't be probed.
+    fn after(&self, round: Vec<Option<(NodeId, bool)>>) -> Self {
+        let mut results = Self::default();
+        for (node, is_open) in round.into_iter().flatten() {
+            if is_open {
+                results.reached.push(node.0.into());
+                continue;
+            }
+            results.failed.insert(node);
+            if self.failed.contains(&node) {
+                results.unreached.push(node.0.into());
+            }
+        }
+        results
+    }
+}
+
+/// The results for both kinds of port.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Probes {
+    pub(super) clients: Results,
+    pub(super) name_servers: Results,
+}
+
+/// This node's DNS server, unless only this machine can reach it.
+pub(super) fn name_server(config: &Config) -> Option<NameServer> {
+    let service = config.dns_service.as_ref()?;
+    (!service.listen.ip().is_loopback()).then(|| NameServer {
+        zone: service.zone.name.to_ascii(),
+        port: service.listen.port().into(),
+    })
 }
 
 /// Starts a task that keeps the results current.
@@ -35,38 +76,40 @@ pub(super) fn watch(
     config: Arc<Config>,
     cluster: Cluster,
     peers: Peers,
-) -> watch::Receiver<Results> {
-    let (sender, receiver) = watch::channel(Results::default());
+) -> watch::Receiver<Probes> {
+    let (sender, receiver) = watch::channel(Probes::default());
     // The simulated network can't connect without the server noticing.
     if pontoon_net::host::is_simulated() {
         return receiver;
     }
     tasks::spawn(tasks::Kind::Worker, "client probes", async move {
-        let mut failed: BTreeSet<NodeId> = BTreeSet::new();
         while !sender.is_closed() {
             let catalog = cluster.catalog().state();
-            let targets = catalog.members().filter(|node| {
-                let state = peers.state(node.at.node);
-                node.at.node != cluster.at().node
-                    && state.is_some_and(|state| state.ready && state.wants_client_probes)
-                    && !is_shared(node, &catalog, &config)
-            });
-            let probes =
-                Vec::from_iter(targets.map(|node| probe(node.at.node, node.client.clone())));
-            drop(catalog);
-            let failed_before = std::mem::take(&mut failed);
-            let mut results = Results::default();
-            for (node, is_open) in join_all(probes).await.into_iter().flatten() {
-                if is_open {
-                    results.reached.push(node.0.into());
-                    continue;
-                }
-                failed.insert(node);
-                if failed_before.contains(&node) {
-                    results.unreached.push(node.0.into());
+            let mut clients = Vec::new();
+            let mut name_servers = Vec::new();
+            for node in catalog
+                .members()
+                .filter(|node| node.at.node != cluster.at().node)
+            {
+                let state = peers
+                    .state(node.at.node)
+                    .filter(|state| state.ready && state.wants_client_probes);
+                if let Some(state) = state.filter(|_| !is_shared(node, &catalog, &config)) {
+                    let number = node.at.node;
+                    clients.push(probe(number, node.client.clone(), is_open));
+                    name_servers.extend(state.name_server.clone().map(|server| {
+                        probe(number, node.client.clone(), move |socket| {
+                            serves_dns(socket.ip(), server.clone())
+                        })
+                    }));
                 }
             }
-            sender.send_replace(results);
+            drop(catalog);
+            let (clients, name_servers) = tokio::join!(join_all(clients), join_all(name_servers));
+            sender.send_modify(|probes| {
+                probes.clients = probes.clients.after(clients);
+                probes.name_servers = probes.name_servers.after(name_servers);
+            });
             pontoon_raft::wakes::pause(INTERVAL).await;
         }
     });
@@ -82,23 +125,41 @@ fn is_shared(node: &Node, catalog: &Catalog, config: &Config) -> bool {
         || others.any(|other| other.client.eq_ignore_ascii_case(&node.client))
 }
 
-/// Returns whether any of a node's addresses accepts connections. `None` if this machine can't tell: the address is loopback, has no
+/// Returns whether any of a node's addresses passes a `test`. `None` if this machine can't tell: the address is loopback, has no
 /// route from here, or is a name that only clients can resolve.
-async fn probe(node: NodeId, address: String) -> Option<(NodeId, bool)> {
+async fn probe<F: Future<Output = Option<bool>>>(
+    node: NodeId,
+    address: String,
+    test: impl Fn(SocketAddr) -> F,
+) -> Option<(NodeId, bool)> {
     let sockets = clock::within(TIMEOUT, socket::resolve(&address))
         .await?
         .ok()?;
     let remote = sockets
         .into_iter()
         .filter(|socket| !socket.ip().is_loopback());
-    let results = Vec::from_iter(remote.map(is_open));
+    let results = Vec::from_iter(remote.map(test));
     Some((node, join_all(results).await.into_iter().flatten().max()?))
 }
 
-/// `None` if there is no route from here.
 async fn is_open(socket: SocketAddr) -> Option<bool> {
+    succeeds(TcpStream::probe(socket)).await
+}
+
+/// A server on another port than 53 may be behind a port forwarding, or behind another DNS server.
+async fn serves_dns(ip: IpAddr, server: NameServer) -> Option<bool> {
+    let zone = Name::from_ascii(&server.zone).ok()?;
+    let ports = BTreeSet::from([DNS_PORT, server.port.try_into().ok()?]);
+    let queries = ports
+        .into_iter()
+        .map(|port| succeeds(dns::probe::ask((ip, port).into(), zone.clone())));
+    join_all(queries).await.into_iter().flatten().max()
+}
+
+/// `None` if there is no route from here.
+async fn succeeds(attempt: impl Future<Output = io::Result<()>>) -> Option<bool> {
     let no_route = [ErrorKind::NetworkUnreachable, ErrorKind::AddrNotAvailable];
-    match clock::within(TIMEOUT, TcpStream::probe(socket)).await {
+    match clock::within(TIMEOUT, attempt).await {
         Some(Err(error)) if no_route.contains(&error.kind()) => None,
         result => Some(matches!(result, Some(Ok(())))),
     }

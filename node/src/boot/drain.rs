@@ -158,7 +158,12 @@ struct Inner {
     count: Count,
     /// How long load balancers take to notice that the node is not ready.
     notice: Duration,
+    /// The further time for which browsers may keep this node's address. Only an operator's drain waits for it.
+    browser_notice: BrowserNotice,
 }
+
+/// Returns that time for a drain that begins now.
+pub(super) type BrowserNotice = Box<dyn Fn() -> Duration + Send + Sync>;
 
 impl DrainHandle {
     pub(super) fn new(
@@ -166,6 +171,7 @@ impl DrainHandle {
         port: Arc<WorkerPort>,
         count: Count,
         notice: Duration,
+        browser_notice: BrowserNotice,
     ) -> DrainHandle {
         DrainHandle(Arc::new(Inner {
             drain: Drain::default(),
@@ -176,6 +182,7 @@ impl DrainHandle {
             port,
             count,
             notice,
+            browser_notice,
         }))
     }
 
@@ -198,7 +205,13 @@ impl DrainHandle {
     /// calls.
     fn begin(&self, within: Duration) {
         self.0.is_required.store(true, Ordering::Release);
-        self.begin_after(self.0.notice.min(within / 2), within);
+        let extended = self.0.notice + (self.0.browser_notice)();
+        let notice = if extended <= within / 2 {
+            extended
+        } else {
+            self.0.notice.min(within / 2)
+        };
+        self.begin_after(notice, within);
     }
 
     /// Like `begin`, but sends clients away after `notice`.

@@ -129,8 +129,11 @@ pub(super) fn switch(parts: &Parts, draining: Draining) -> DrainControl {
             location: config.location.map(Into::into),
             has_geo_database: dns.as_ref().is_some_and(dns::Server::has_database),
             wants_client_probes: config.wants_client_probes,
-            reached_clients: probes.reached,
-            unreached_clients: probes.unreached,
+            reached_clients: probes.clients.reached,
+            unreached_clients: probes.clients.unreached,
+            name_server: client_probes::name_server(&config),
+            reached_name_servers: probes.name_servers.reached,
+            unreached_name_servers: probes.name_servers.unreached,
             unreachable: peers
                 .unreachable()
                 .iter()

@@ -26,7 +26,7 @@ pub(super) fn of(cluster: &Cluster, may_withdraw: bool, port: Option<&WorkerPort
         Isolation::Serving
     } else if !may_withdraw {
         Isolation::None
-    } else if port.is_some_and(WorkerPort::is_quorum_unreachable) {
+    } else if port.is_some_and(|port| !port.regions_without_quorum().is_empty()) {
         Isolation::FailingOpen
     } else {
         Isolation::Withdrawn

@@ -46,8 +46,11 @@ impl Listeners {
             admin: bind("the admin API (listen.admin)", config.listen.admin).await?,
             ops: bind("operators (listen.ops)", config.listen.ops).await?,
             dns: match &config.dns_service {
-                Some(settings) => Some(bind_dns(settings.listen).await?),
-                None => None,
+                // The simulated network has no UDP.
+                Some(settings) if !pontoon_net::host::is_simulated() => {
+                    Some(bind_dns(settings.listen).await?)
+                }
+                _ => None,
             },
         })
     }

@@ -119,7 +119,15 @@ impl Parts {
             config.without_quorum,
         );
         let count = count(&cluster, &port, &sessions, &counters, &metrics);
-        let drain = DrainHandle::new(cluster.clone(), port.clone(), count, config.drain_notice());
+        let browser_notice =
+            super::dns::browser_notice(cluster.clone(), peers.clone(), config.clone());
+        let drain = DrainHandle::new(
+            cluster.clone(),
+            port.clone(),
+            count,
+            config.drain_notice(),
+            browser_notice,
+        );
         tasks::spawn(Kind::Critical, "drain", drain.clone().watch());
         let writing = key_uses::write(cluster.clone(), counters.key_uses.clone());
         tasks::spawn(Kind::Critical, "uses of keys", writing);

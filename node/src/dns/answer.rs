@@ -14,10 +14,10 @@
 //! | type ANY | HINFO | RFC 8482 4.2 |
 
 use super::query::{self, Header, ReadError, Request, SUBNET};
-use super::view::{Isolation, NODES_MAX, Node, Origin, Service, View};
+use super::view::{NODES_MAX, Node, Origin, Service, View};
 use super::zone::{Entry, lookup};
 use crate::config::dns_service::Zone;
-use crate::config::prefixes::{Found, Prefix};
+use crate::config::prefixes::Prefix;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use trust_dns_resolver::proto::ProtoError;
@@ -247,20 +247,22 @@ impl Answer<'_> {
         };
         let entry = lookup(self.zone, view, &labels);
         let (service, region, fits) = match entry {
-            Entry::Apex | Entry::FunctionHost if address => {
-                if view.isolation == Isolation::Withdrawn {
-                    self.message.metadata.authoritative = false;
-                    return Ok(Outcome::ServFail);
-                }
-                (Service::Client, None, true)
-            }
+            Entry::Apex | Entry::FunctionHost if address => (Service::Client, None, true),
             Entry::Region(region) if address => (Service::Client, Some(region), true),
             Entry::Service(service, region) => (service, region, kind == RecordType::SRV),
             _ => return self.put(view, entry, request, Vec::new()),
         };
         let nodes = match region {
             Some(region) => vec![view.offering(region.number, service)],
-            None => self.nearest(view, service, request, from),
+            None => {
+                let (origin, scope) = self.origin(view, request, from);
+                if matches!(entry, Entry::Apex | Entry::FunctionHost) && view.sends_away(origin) {
+                    self.message.metadata.authoritative = false;
+                    return Ok(Outcome::ServFail);
+                }
+                self.scope = scope;
+                view.nearest(origin, service)
+            }
         };
         // Another server may be able to resolve those nodes, and resolvers would cache an empty response.
         if fits && nodes.iter().all(Vec::is_empty) && view.has_unresolved(service) {
@@ -270,35 +272,15 @@ impl Answer<'_> {
         self.put(view, entry, request, nodes)
     }
 
-    /// The nodes that offer `service`, grouped by region, nearest to the client first.
-    fn nearest<'v>(
-        &mut self,
-        view: &'v View,
-        service: Service,
-        request: &Request,
-        from: IpAddr,
-    ) -> Vec<Vec<&'v Node>> {
+    /// Locates the query's client subnet, or else its sender. Only a subnet has a scope.
+    fn origin(&self, view: &View, request: &Request, from: IpAddr) -> (Origin, u8) {
         let subnet = request.edns.as_ref().and_then(|edns| edns.subnet.as_ref());
         let client = subnet.and_then(|subnet| subnet.client);
-        let (origin, scope) = self.origin(view, client.unwrap_or(Prefix::of(from, u8::MAX)));
-        if client.is_some() {
-            self.scope = scope;
-        }
-        view.nearest(origin, service)
-    }
-
-    /// Looks up a client in `prefixes`, and then in the city database. The scope covers both lookups.
-    fn origin(&self, view: &View, client: Prefix) -> (Origin, u8) {
-        let Found { region, scope } = self.zone.prefixes.find(client);
-        if let Some(region) = region.and_then(|name| view.region(name)) {
-            return (Origin::Region(region.number), scope);
-        }
-        let Some(database) = &view.database else {
-            return (Origin::Unknown, scope);
-        };
-        let located = database.locate(client.address());
-        let origin = located.location.map_or(Origin::Unknown, Origin::Location);
-        (origin, scope.max(located.scope))
+        let (origin, scope) = view.origin(
+            &self.zone.prefixes,
+            client.unwrap_or(Prefix::of(from, u8::MAX)),
+        );
+        (origin, client.map_or(0, |_| scope))
     }
 
     /// Adds the entry's records of the requested type.

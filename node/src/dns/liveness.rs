@@ -18,6 +18,9 @@ use std::time::Duration;
 /// How long a node may be unresponsive. Nodes are pinged once per second, so this is two failed pings.
 const SILENT: Duration = Duration::from_millis(1_500);
 
+/// A region that has been unresponsive for this long before the loss of the quorum did not fail together with another.
+const LONG_SILENT: Duration = Duration::from_secs(60);
+
 /// This node's current knowledge of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
@@ -29,6 +32,8 @@ pub struct Snapshot {
     pub heartbeat_age: Option<Duration>,
     /// The effect of a lost quorum.
     pub isolation: Isolation,
+    /// The regions whose sidecars report to this node that they reach no quorum.
+    pub without_quorum: BTreeSet<RegionId>,
     /// All regions.
     pub regions: Vec<Region>,
     /// All nodes, including this one.
@@ -150,9 +155,41 @@ impl Liveness {
             database: None,
             own: snapshot.own,
             isolation: snapshot.isolation,
+            stranded: self.stranded(snapshot, confirmed),
             regions: snapshot.regions.clone(),
             nodes: nodes.collect(),
         })
+    }
+
+    /// The regions whose clients have no better node than this one, if it has no quorum.
+    fn stranded(&self, snapshot: &Snapshot, confirmed: Option<Duration>) -> BTreeSet<RegionId> {
+        let regions = BTreeSet::from_iter(snapshot.nodes.iter().map(|node| node.region));
+        let was_silent = |node: &Member| {
+            let since = self
+                .seen
+                .get(&node.number)
+                .and_then(|node| node.unresponsive_since);
+            since
+                .zip(confirmed)
+                .is_some_and(|(since, confirmed)| since + LONG_SILENT <= confirmed)
+        };
+        let was_down = |region: &RegionId| {
+            snapshot
+                .nodes
+                .iter()
+                .filter(|node| node.region == *region)
+                .all(was_silent)
+        };
+        // With one of three regions down, the third has no quorum without this one.
+        if regions.len() == 3 && regions.iter().any(was_down) {
+            return regions;
+        }
+        snapshot
+            .without_quorum
+            .iter()
+            .copied()
+            .chain(snapshot.own)
+            .collect()
     }
 
     /// Converts an advertised address to usable IP addresses and a port.
@@ -287,6 +324,7 @@ mod tests {
             ready: true,
             heartbeat_age,
             isolation: Isolation::None,
+            without_quorum: BTreeSet::new(),
             regions: Vec::new(),
             nodes: vec![member(1, Some(true)), member(2, reported_ready)],
         }
@@ -296,6 +334,31 @@ mod tests {
     fn look(liveness: &mut Liveness, now: Duration, snapshot: &Snapshot) -> Option<bool> {
         let view = liveness.view(now, snapshot, &Hosts::new(), true)?;
         Some(view.nodes[1].ready)
+    }
+
+    /// Proves O-DNS-1e.
+    #[test]
+    fn all_regions_are_stranded_only_if_one_of_three_was_down_long_before_the_quorum_was_lost() {
+        for (regions, silent_for, reported, expected) in [
+            (3, 59, None, vec![1]),
+            (3, 59, Some(3), vec![1, 3]),
+            (3, 60, None, vec![1, 2, 3]),
+            (4, 60, None, vec![1]),
+        ] {
+            let mut snapshot = snapshot(None, Some(Duration::ZERO));
+            snapshot.nodes = Vec::from_iter((1..=regions).map(|number| Member {
+                region: RegionId(number as u16),
+                ..member(number, (number != 2).then_some(true))
+            }));
+            snapshot.without_quorum.extend(reported.map(RegionId));
+            let mut liveness = Liveness::default();
+            liveness.view(S, &snapshot, &Hosts::new(), true);
+            snapshot.nodes[2].report = None;
+            snapshot.heartbeat_age = Some(300 * S);
+            let view = liveness.view((301 + silent_for) * S, &snapshot, &Hosts::new(), true);
+            let stranded = Vec::from_iter(view.unwrap().stranded.iter().map(|region| region.0));
+            assert_eq!(stranded, expected, "{regions} regions, {silent_for} s");
+        }
     }
 
     #[test]

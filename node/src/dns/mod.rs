@@ -6,7 +6,8 @@
 //!
 //! [`zone`] defines the names, [`liveness`] tracks which nodes are ready, [`view`] orders regions by distance,
 //! [`answer`] implements the protocol, and [`rate`] limits each source. `config/prefixes.rs` maps client addresses to
-//! regions, and [`geo`] to locations. [`status`] reports to operators. This file keeps the view current, and resolves the host names that nodes advertise for `liveness`. Queries
+//! regions, and [`geo`] to locations. [`status`] reports to operators, and [`probe`] tests the servers of other nodes.
+//! This file keeps the view current, and resolves the host names that nodes advertise for `liveness`. Queries
 //! read the view without a lock.
 //!
 //! The server is off unless `[dns_service]` has a listen address; see `docs/guides/dns.md`. Not supported: DNSSEC, zone
@@ -16,6 +17,7 @@ pub mod answer;
 mod counters;
 mod geo;
 mod liveness;
+pub mod probe;
 mod query;
 mod rate;
 mod status;
@@ -31,6 +33,7 @@ pub use liveness::{Member, Report, Snapshot};
 pub use view::{Isolation, Region, Service};
 
 use crate::config::DnsService;
+use crate::config::prefixes::Prefix;
 use answer::Transport;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use futures::future::join_all;
@@ -39,9 +42,10 @@ use liveness::{Hosts, Liveness};
 use pontoon_net::socket::{TcpListener, UdpSocket};
 use pontoon_net::tasks::{self, Kind};
 use pontoon_net::{clock, discovery, random};
+use pontoon_proto::id::RegionId;
 use pontoon_raft::wakes;
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -98,8 +102,18 @@ impl Server {
         }))
     }
 
-    /// Starts its tasks, and returns its counters.
-    pub fn start(&self, sockets: Sockets, observe: Observe) -> Arc<Counters> {
+    /// The region to which DNS leads a client while all regions are ready, if its address decides that.
+    pub fn locate(&self, client: IpAddr) -> Option<RegionId> {
+        let view = self.0.view.load();
+        let view = view.as_deref()?;
+        view.home(
+            view.origin(&self.0.settings.zone.prefixes, Prefix::of(client, u8::MAX))
+                .0,
+        )
+    }
+
+    /// Starts its tasks, and returns its counters. A simulated node has no `sockets`.
+    pub fn start(&self, sockets: Option<Sockets>, observe: Observe) -> Arc<Counters> {
         let shared = &self.0;
         if let Some(file) = &shared.settings.geo_file {
             let follow = Watcher::new(file.clone()).follow(shared.geo.clone());
@@ -110,10 +124,12 @@ impl Server {
         tasks::spawn(Kind::Critical, "DNS view", view);
         let hosts = resolve_hosts(shared.clone());
         tasks::spawn(Kind::Critical, "DNS host names", hosts);
-        let udp = udp::serve(Arc::new(sockets.udp), shared.clone());
-        tasks::spawn(Kind::Critical, "DNS by UDP", udp);
-        let tcp = tcp::serve(sockets.tcp, shared.clone());
-        tasks::spawn(Kind::Critical, "DNS by TCP", tcp);
+        if let Some(sockets) = sockets {
+            let udp = udp::serve(Arc::new(sockets.udp), shared.clone());
+            tasks::spawn(Kind::Critical, "DNS by UDP", udp);
+            let tcp = tcp::serve(sockets.tcp, shared.clone());
+            tasks::spawn(Kind::Critical, "DNS by TCP", tcp);
+        }
         shared.counters.clone()
     }
 }

@@ -692,7 +692,7 @@ fn o_dns_1_isolated_node_withdraws_or_prefers_the_regions_that_respond() {
     for (isolation, outcome, addresses) in [
         (Isolation::None, Outcome::Answered, &us[..]),
         (Isolation::Serving, Outcome::Answered, &eu),
-        (Isolation::FailingOpen, Outcome::Answered, &eu),
+        (Isolation::FailingOpen, Outcome::ServFail, &[]),
         (Isolation::Withdrawn, Outcome::ServFail, &[]),
     ] {
         view.isolation = isolation;
@@ -713,6 +713,26 @@ fn o_dns_1_isolated_node_withdraws_or_prefers_the_regions_that_respond() {
         ] {
             assert_eq!(ask(name, kind).0, Outcome::Answered, "{isolation:?} {name}");
         }
+    }
+}
+
+/// Proves O-DNS-1e.
+#[test]
+fn node_that_fails_open_names_itself_to_stranded_and_unknown_clients() {
+    let mut view = view();
+    for node in &mut view.nodes {
+        node.is_unresponsive = !node.name.starts_with("eu");
+    }
+    view.isolation = Isolation::FailingOpen;
+    for (stranded, from) in [(1, STRANGER), (2, [10, 2, 0, 9])] {
+        view.stranded.insert(pontoon_proto::id::RegionId(stranded));
+        let (_, response) = ask_in(
+            Some(&view),
+            &question(ZONE, RecordType::A),
+            from,
+            Transport::Tcp,
+        );
+        assert_eq!(data(&response), ["10.1.0.1", "10.1.0.2"]);
     }
 }
 

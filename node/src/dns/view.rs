@@ -4,8 +4,9 @@
 
 use super::geo::Database;
 use crate::config::location::Location;
+use crate::config::prefixes::{Found, Prefix, Prefixes};
 use pontoon_proto::id::RegionId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -106,7 +107,8 @@ pub enum Isolation {
     Serving,
     /// This node returns no addresses, so that resolvers query another server.
     Withdrawn,
-    /// As `Serving`, although this node would withdraw: its sidecars reach no quorum either, so no other server would do better.
+    /// As `Serving`, although this node would withdraw: its sidecars reach no quorum either. It responds so only to clients of
+    /// stranded regions, and to unknown ones.
     FailingOpen,
 }
 
@@ -127,6 +129,8 @@ pub(super) struct View {
     /// This node's region.
     pub(super) own: Option<RegionId>,
     pub(super) isolation: Isolation,
+    /// The regions whose clients have no better node than this one while it fails open (O-DNS-1e).
+    pub(super) stranded: BTreeSet<RegionId>,
     pub(super) regions: Vec<Region>,
     pub(super) nodes: Vec<Node>,
     pub(super) database: Option<Arc<Database>>,
@@ -176,6 +180,60 @@ impl View {
         wanted.any(|node| node.endpoint(service).unresolved)
     }
 
+    /// Looks up a client in `prefixes`, and then in the city database. The scope covers both lookups.
+    pub(super) fn origin(&self, prefixes: &Prefixes, client: Prefix) -> (Origin, u8) {
+        let Found { region, scope } = prefixes.find(client);
+        if let Some(region) = region.and_then(|name| self.region(name)) {
+            return (Origin::Region(region.number), scope);
+        }
+        let Some(database) = &self.database else {
+            return (Origin::Unknown, scope);
+        };
+        let located = database.locate(client.address());
+        let origin = located.location.map_or(Origin::Unknown, Origin::Location);
+        (origin, scope.max(located.scope))
+    }
+
+    /// The region that a client gets while all nodes are ready; `None` if that depends on the server that it asks.
+    pub(super) fn home(&self, origin: Origin) -> Option<RegionId> {
+        let is_known = match origin {
+            Origin::Region(_) => true,
+            Origin::Location(_) => !self.locations.is_empty(),
+            Origin::Unknown => false,
+        };
+        let has_nodes = |region: &RegionId| self.nodes.iter().any(|node| node.region == *region);
+        self.order_for(origin)
+            .into_iter()
+            .find(has_nodes)
+            .filter(|_| is_known)
+    }
+
+    /// Whether a client should ask another server for the nearest region, because this node has no quorum (O-DNS-1).
+    pub(super) fn sends_away(&self, origin: Origin) -> bool {
+        match self.isolation {
+            Isolation::None | Isolation::Serving => false,
+            Isolation::Withdrawn => true,
+            Isolation::FailingOpen => self
+                .home(origin)
+                .is_some_and(|home| !self.stranded.contains(&home)),
+        }
+    }
+
+    /// All regions, nearest to a client first. For a client with a location, regions without one come last.
+    fn order_for(&self, origin: Origin) -> Vec<RegionId> {
+        let mut order = self.order(match origin {
+            Origin::Region(region) => region,
+            Origin::Location(_) | Origin::Unknown => self.own.unwrap_or(RegionId(0)),
+        });
+        if let Origin::Location(client) = origin {
+            order.sort_by_key(|region| {
+                let location = self.locations.get(region);
+                location.map_or(u32::MAX, |location| client.kilometers_to(*location))
+            });
+        }
+        order
+    }
+
     /// All regions by distance from `from`: itself, then the measured ones, then the unmeasured ones by id.
     fn order(&self, from: RegionId) -> Vec<RegionId> {
         let nearest = self.regions.iter().find(|region| region.number == from);
@@ -199,19 +257,10 @@ impl View {
         here.filter(|node| node.offers(service)).collect()
     }
 
-    /// The nodes that offer a service, grouped by region, nearest first. For a client with a location, regions without one come last.
+    /// The nodes that offer a service, grouped by region, nearest first.
     pub(super) fn nearest(&self, origin: Origin, service: Service) -> Vec<Vec<&Node>> {
-        let mut order = self.order(match origin {
-            Origin::Region(region) => region,
-            Origin::Location(_) | Origin::Unknown => self.own.unwrap_or(RegionId(0)),
-        });
-        if let Origin::Location(client) = origin {
-            order.sort_by_key(|region| {
-                let location = self.locations.get(region);
-                location.map_or(u32::MAX, |location| client.kilometers_to(*location))
-            });
-        }
-        let offers = order
+        let offers = self
+            .order_for(origin)
             .into_iter()
             .map(|region| self.offering(region, service));
         let mut offers: Vec<_> = offers.filter(|nodes| !nodes.is_empty()).collect();

@@ -366,6 +366,9 @@ pub struct Node {
     /// While it drains or stops: the users who have calls in flight, at most 20. Each is a subject, or else a key's id.
     #[prost(string, repeated, tag = "30")]
     pub users: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// It runs a DNS server.
+    #[prost(bool, tag = "31")]
+    pub serves_dns: bool,
 }
 /// Selects the node to remove.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -834,6 +834,15 @@ pub struct NodeState {
     /// Conditions that are easily forgotten, but need no attention.
     #[prost(message, repeated, tag = "29")]
     pub notes: ::prost::alloc::vec::Vec<Warning>,
+    /// Its DNS server, if other nodes can probe that.
+    #[prost(message, optional, tag = "30")]
+    pub name_server: ::core::option::Option<NameServer>,
+    /// The nodes whose DNS server it has reached.
+    #[prost(uint64, repeated, tag = "31")]
+    pub reached_name_servers: ::prost::alloc::vec::Vec<u64>,
+    /// Those whose DNS server it has repeatedly failed to reach.
+    #[prost(uint64, repeated, tag = "32")]
+    pub unreached_name_servers: ::prost::alloc::vec::Vec<u64>,
 }
 /// Nested message and enum types in `NodeState`.
 pub mod node_state {
@@ -874,6 +883,16 @@ pub mod node_state {
             }
         }
     }
+}
+/// A node's DNS server.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NameServer {
+    /// The name of its zone.
+    #[prost(string, tag = "1")]
+    pub zone: ::prost::alloc::string::String,
+    /// The port on which it listens.
+    #[prost(uint32, tag = "2")]
+    pub port: u32,
 }
 /// A place on the earth.
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]

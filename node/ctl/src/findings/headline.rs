@@ -13,6 +13,8 @@ pub enum Impact {
     Disk,
     /// A region has no quorum.
     NoQuorum,
+    /// The queried node has no quorum in any group, and doesn't reach all other nodes.
+    Isolated,
     /// A serving node can't reach a region's leader.
     CutOff,
     /// No node accepts clients.
@@ -36,6 +38,7 @@ impl Impact {
             }
             Self::Disk => format!("The disk of {names} is full or has failed"),
             Self::NoQuorum => format!("No quorum in {names}: new sessions fail there"),
+            Self::Isolated => format!("No quorum in {names}: new sessions fail at this node"),
             Self::CutOff => {
                 format!("A node can't reach the leader of {names}: new sessions fail there")
             }

@@ -41,6 +41,8 @@ pub enum Kind {
     Detour,
     /// Two voters are too far apart to form a quorum.
     Distance,
+    /// A node's DNS server is unreachable.
+    NameServer,
     /// A further failure, or the planned stop, would be an outage.
     Tolerance,
     /// A sidecar is attached to too few nodes.
@@ -54,7 +56,7 @@ pub enum Kind {
 }
 
 /// The names in messages, JSON and metrics.
-static NAMES: [(Kind, &str); 22] = [
+static NAMES: [(Kind, &str); 23] = [
     (Kind::Storage, "storage"),
     (Kind::Node, "node"),
     (Kind::Link, "link"),
@@ -73,6 +75,7 @@ static NAMES: [(Kind, &str); 22] = [
     (Kind::DiskSpace, "disk_space"),
     (Kind::Detour, "detour"),
     (Kind::Distance, "distance"),
+    (Kind::NameServer, "name_server"),
     (Kind::Tolerance, "tolerance"),
     (Kind::Attachment, "attachment"),
     (Kind::Expiry, "expiry"),

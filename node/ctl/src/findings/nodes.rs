@@ -34,12 +34,23 @@ impl ClusterView {
                 ..of_node(node)?
             })
         }));
+        // A node without any quorum can't know whether the nodes that it doesn't reach have one.
+        let is_isolated = self.groups.iter().all(|group| !group.connected)
+            && self
+                .nodes
+                .iter()
+                .any(|node| node.standing == "member" && !node.reachable);
+        let no_quorum = if is_isolated {
+            Impact::Isolated
+        } else {
+            Impact::NoQuorum
+        };
         problems.extend(
             self.groups
                 .iter()
                 // The disk of a node that is about to stop has no finding that could stand for the quorum.
                 .filter(|group| is_broken || !self.is_lost_to_disks(group))
-                .filter_map(|group| of_group(group, &self.nodes, is_broken)),
+                .filter_map(|group| of_group(group, &self.nodes, is_broken, no_quorum)),
         );
         problems.extend(
             self.groups
@@ -67,6 +78,7 @@ impl ClusterView {
         if let Some(leaving) = leaving.filter(|node| !broken(node)) {
             let rest = Vec::from_iter(others().filter(|node| !broken(node)));
             problems.extend(of_last_path(&leaving.name, &rest, reported));
+            problems.extend(of_closed_ports(&leaving.name, &rest, reported));
             let groups = self.groups.iter();
             problems.extend(
                 groups.filter_map(|group| of_distant_quorum(group, &leaving.name, &rest, reported)),
@@ -196,7 +208,12 @@ fn of_node(node: &pb::Node) -> Option<Finding> {
     }
 }
 
-fn of_group(group: &pb::Group, nodes: &[pb::Node], is_broken: bool) -> Option<Finding> {
+fn of_group(
+    group: &pb::Group,
+    nodes: &[pb::Node],
+    is_broken: bool,
+    no_quorum: Impact,
+) -> Option<Finding> {
     let name = &group.name;
     if !group.failed.is_empty() {
         return None;
@@ -209,7 +226,7 @@ fn of_group(group: &pb::Group, nodes: &[pb::Node], is_broken: bool) -> Option<Fi
         let cure = cure_without_quorum(group, nodes);
         return Some(Finding {
             affects_calls: true,
-            impact: on_sessions(Impact::NoQuorum, group),
+            impact: on_sessions(no_quorum, group),
             ..Finding::problem(Kind::Quorum, name, what, cure)
         });
     }
@@ -350,6 +367,34 @@ fn of_last_vote(group: &pb::Group, goes: &str) -> Option<Finding> {
             ),
         )
     })
+}
+
+/// Reports that each remaining name server, or each remaining client port, has a warning that it is unreachable.
+fn of_closed_ports(goes: &str, rest: &[&pb::Node], reported: &[Finding]) -> Vec<Finding> {
+    let check = |kind: Kind, has_port: fn(&pb::Node) -> bool, port: &str| {
+        let mut nodes = rest
+            .iter()
+            .filter(|node| node.standing == "member" && has_port(node))
+            .peekable();
+        let is_closed = |node: &&pb::Node| {
+            reported
+                .iter()
+                .any(|one| one.kind == kind && one.subject == node.name)
+        };
+        (nodes.peek().is_some() && nodes.all(is_closed)).then(|| {
+            Finding::problem(
+                Kind::Tolerance,
+                goes,
+                format!("no reachable {port} would remain without {goes}"),
+                "first fix the warnings about those ports",
+            )
+        })
+    };
+    let name_servers = check(Kind::NameServer, |node| node.serves_dns, "DNS server");
+    name_servers
+        .into_iter()
+        .chain(check(Kind::Link, |node| node.ready, "client port"))
+        .collect()
 }
 
 /// Reports that no node would accept clients, because the others are drained.

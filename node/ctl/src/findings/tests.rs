@@ -238,6 +238,30 @@ fn warning(kind: Kind, subject: &str) -> pb::Warning {
     }
 }
 
+/// Proves O-WRN-5c.
+#[test]
+fn last_reachable_name_server_or_client_port_cannot_be_stopped() {
+    for (kind, port) in [
+        (Kind::NameServer, "DNS server"),
+        (Kind::Link, "client port"),
+    ] {
+        let mut seen = members(&["a", "b", "c"]);
+        for node in &mut seen.nodes {
+            node.ready = true;
+            node.serves_dns = true;
+        }
+        seen.cluster.warnings = vec![warning(kind.clone(), "b")];
+        assert_eq!(whats(&seen, Some("a")), [""; 0]);
+        seen.cluster.warnings.push(warning(kind, "c"));
+        assert_eq!(
+            whats(&seen, Some("a")),
+            [format!("no reachable {port} would remain without a")]
+        );
+        assert_eq!(whats(&seen, Some("b")), [""; 0]);
+        assert_eq!(whats(&seen, None), [""; 0]);
+    }
+}
+
 /// Proves O-WRN-3d.
 #[test]
 fn o_wrn_3_last_intermediate_cannot_be_stopped() {

@@ -133,6 +133,7 @@ async fn attach<'a>(
     let stream = NewStream {
         id: hello.stream,
         key: hello.grant.key,
+        region: hello.region,
         is_provisional,
         live: &hello.live_streams,
         sender: sender.clone(),

@@ -2,8 +2,10 @@
 
 use super::WorkerPort;
 use crate::tunnel::WorkerRef;
+use pontoon_proto::id::RegionId;
 use pontoon_proto::worker::quorum_server::Quorum;
 use pontoon_proto::worker::{GetQuorumReply, GetQuorumRequest, QuorumReach};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -39,11 +41,16 @@ impl WorkerPort {
         self.can_reach(to) && self.sidecars.quorum_report(to.worker) != Some(QuorumReach::Attached)
     }
 
-    /// Whether an attached sidecar reports that it reaches no quorum, and none that it reaches one.
-    pub fn is_quorum_unreachable(&self) -> bool {
-        let reports = self.sidecars.quorum_reports();
-        let reaches_one =
-            |report: &QuorumReach| matches!(report, QuorumReach::Attached | QuorumReach::Elsewhere);
-        reports.contains(&QuorumReach::None) && !reports.iter().any(reaches_one)
+    /// The home regions of the attached sidecars that reach no quorum. It is empty if any reports that it reaches one.
+    pub fn regions_without_quorum(&self) -> BTreeSet<RegionId> {
+        let mut regions = BTreeSet::new();
+        for (region, report) in self.sidecars.quorum_reports() {
+            match report {
+                QuorumReach::Attached | QuorumReach::Elsewhere => return BTreeSet::new(),
+                QuorumReach::None => regions.extend([region]),
+                QuorumReach::Unspecified => {}
+            }
+        }
+        regions
     }
 }

@@ -6,7 +6,7 @@
 use crate::timeouts;
 use parking_lot::Mutex;
 use pontoon_net::clock;
-use pontoon_proto::id::{KeyId, RequestId, VersionId, WorkerId};
+use pontoon_proto::id::{KeyId, RegionId, RequestId, VersionId, WorkerId};
 use pontoon_proto::peer::pass_reply::Outcome;
 use pontoon_proto::worker::node_message::Message;
 use pontoon_proto::worker::{EndSession, NodeMessage, QuorumReach, Welcome};
@@ -79,6 +79,8 @@ pub(crate) struct StreamId {
 pub(super) struct NewStream<'a> {
     pub(super) id: StreamId,
     pub(super) key: KeyId,
+    /// The worker's home region.
+    pub(super) region: RegionId,
     /// It is welcomed without a quorum.
     pub(super) is_provisional: bool,
     /// The sidecar's streams that it must not replace.
@@ -101,6 +103,7 @@ struct Stream {
     number: u64,
     id: StreamId,
     key: KeyId,
+    region: RegionId,
     /// It was welcomed without a quorum, and its attach is not committed yet.
     is_provisional: bool,
     check: Arc<Notify>,
@@ -342,12 +345,12 @@ impl Sidecars {
         Some(self.streams.lock().get(&worker)?.quorum)
     }
 
-    /// The distinct reports of the attached sidecars on a quorum.
-    pub(super) fn quorum_reports(&self) -> BTreeSet<QuorumReach> {
+    /// The distinct reports of the attached sidecars on a quorum, with their home regions.
+    pub(super) fn quorum_reports(&self) -> BTreeSet<(RegionId, QuorumReach)> {
         self.streams
             .lock()
             .values()
-            .map(|stream| stream.quorum)
+            .map(|stream| (stream.region, stream.quorum))
             .collect()
     }
 
@@ -401,6 +404,7 @@ impl Sidecars {
                     entry.insert(Stream {
                         number,
                         key: new.key,
+                        region: new.region,
                         is_provisional: new.is_provisional,
                         check: Arc::clone(&check),
                         id: new.id,
@@ -438,6 +442,7 @@ mod tests {
         NewStream {
             id: StreamId { instance, number },
             key: KeyId::from_random([1; 16]),
+            region: RegionId(1),
             is_provisional: false,
             live,
             sender,

@@ -14,6 +14,7 @@ mod distances;
 mod dormant;
 mod drain;
 mod like_direct;
+mod located_clients;
 mod membership;
 mod new_address;
 mod node_loss;

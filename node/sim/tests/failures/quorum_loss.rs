@@ -467,3 +467,30 @@ fn c_rsm_11_session_is_not_preempted_while_a_node_without_peers_carries_its_call
         );
     });
 }
+
+/// Proves O-STA-1d.
+#[test]
+fn status_of_an_isolated_node_speaks_for_itself_and_omits_slots_that_it_cannot_reach() {
+    run(async |sim| {
+        let setup = Setup::start(
+            &sim,
+            &pontoon_sim::Cluster::THREE_REGIONS,
+            &["--slots", "3"],
+        )
+        .await;
+        let nodes = setup.cluster.nodes();
+        let worker = setup.sidecar.worker.machine().ip();
+        let isolated = &nodes[2];
+        sim.network()
+            .partition(&[isolated.ip()], &[nodes[0].ip(), nodes[1].ip(), worker]);
+        sim.advance(secs(30)).await;
+        let status = isolated.admin(&["status"]).await;
+        let headline = status["verdict"]["text"].as_str().expect("a text");
+        assert!(
+            headline.ends_with("new sessions fail at this node"),
+            "{status}"
+        );
+        assert_eq!(status["services"][0]["slots"], 0, "{status}");
+        assert_eq!(nodes[0].admin(&["status"]).await["services"][0]["slots"], 3);
+    });
+}

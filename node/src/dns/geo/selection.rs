@@ -102,3 +102,21 @@ fn o_dns_2_setting_overrides_a_location_and_a_region_without_one_is_a_fallback()
         stop(&mut view, number);
     }
 }
+
+#[test]
+fn home_is_the_nearest_region_whether_or_not_it_is_ready() {
+    let mut view = view();
+    view.locate_regions(Arc::new(database(&NETWORKS)));
+    stop(&mut view, 3);
+    for (client, home) in [
+        ([192, 0, 2, 1], Some(3)),
+        ([10, 2, 9, 1], Some(2)),
+        ([203, 0, 113, 1], None),
+    ] {
+        let (origin, _) = view.origin(
+            &zone().prefixes,
+            crate::config::prefixes::Prefix::of(client.into(), u8::MAX),
+        );
+        assert_eq!(view.home(origin), home.map(RegionId), "{client:?}");
+    }
+}

@@ -11,6 +11,7 @@ use pontoon_net::clock;
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::id::RequestId;
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -32,32 +33,35 @@ const STAY: Duration = Duration::from_secs(1);
 /// The number of periods that a node remembers. Each connection reads them within a minute.
 const PERIODS_MAX: usize = 64;
 
+/// Selects clients by their addresses.
+type Clients = Box<dyn Fn(IpAddr) -> bool + Send + Sync>;
+
 /// The periods in which DNS may have sent another region's clients to this node.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Absences {
-    periods: Mutex<Vec<RangeInclusive<Instant>>>,
+    periods: Mutex<Vec<(RangeInclusive<Instant>, Clients)>>,
     /// The number of periods that were ever added, so that a call takes no shared lock.
     count: AtomicUsize,
 }
 
 impl Absences {
-    /// Makes the connections due that were accepted from that time until now.
-    pub fn add(&self, from: Instant) {
+    /// Makes the connections of these clients due that were accepted from that time until now.
+    pub fn add(&self, from: Instant, clients: Clients) {
         let mut periods = self.periods.lock();
         if periods.len() == PERIODS_MAX {
-            periods.remove(0);
+            drop(periods.remove(0));
         }
-        periods.push(from..=clock::now());
+        periods.push((from..=clock::now(), clients));
         self.count.fetch_add(1, Ordering::Release);
     }
 
-    /// The end of the first period that contains this time.
-    fn end_of(&self, accepted: Instant) -> Option<Instant> {
+    /// The end of the first period that applies to a connection.
+    fn end_of(&self, accepted: Instant, client: IpAddr) -> Option<Instant> {
         let periods = self.periods.lock();
         periods
             .iter()
-            .find(|period| period.contains(&accepted))
-            .map(|period| *period.end())
+            .find(|(period, clients)| period.contains(&accepted) && clients(client))
+            .map(|(period, _)| *period.end())
     }
 }
 
@@ -145,7 +149,10 @@ impl<M: SessionHandle> Connection<M> {
         if std::mem::replace(&mut state.seen, count) != count && state.returned.is_none() {
             // The factor scatters consecutive numbers.
             let delay = Duration::from_millis(self.number.wrapping_mul(6_181) % SPREAD_MS);
-            state.returned = cx.absences.end_of(state.accepted).map(|end| end + delay);
+            state.returned = cx
+                .absences
+                .end_of(state.accepted, self.origin.peer.ip())
+                .map(|end| end + delay);
         }
         state.rejected = state.rejected.filter(|_| cx.catalog.is_withdrawn());
         let due = |from, patience| Due {
