@@ -20,7 +20,7 @@ def start(binary: str) -> dict[str, str]:
     start_pebble(binary)
     return {
         "--acme you@example.com": f"--acme you@example.com --acme-directory https://{PEBBLE}:14000/dir --acme-ca-file {Path('ca/ca.pem').resolve()}",
-        "curl -fsS https://download.db-ip.com/free/dbip-city-lite-$(date +%Y-%m).mmdb.gz": f"cat {write_database()}",
+        "curl -fsS https://download.db-ip.com/free/dbip-city-lite-$(date -d '7 days ago' +%Y-%m).mmdb.gz": f"cat {write_database()}",
     }
 
 

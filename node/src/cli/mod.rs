@@ -40,7 +40,7 @@ enum Command {
     /// It also saves a context, and overwrites nothing. With --public-ip and without --host, it changes the addresses of an existing node.
     #[command(
         after_help = "Examples:\n  pontoon init --host gw.example.com --acme you@example.com --start\n  \
-                      pontoon init --join --public-ip $US --region us --print | ssh root@$US pontoon init --from - --start"
+                      pontoon init --join --public-ip $US --region us --print | ssh ubuntu@$US sudo pontoon init --from - --start"
     )]
     Init(system::InitOptions),
     /// Runs a cluster of three regions, with a demo function and its API key
