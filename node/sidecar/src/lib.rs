@@ -147,8 +147,7 @@ pub async fn run(options: Options) -> Result<(), Stop> {
         service::say(&format!("{why}, so the sidecar runs in the foreground."));
     }
     let transport = &settings.transport;
-    pontoon_net::log::start(pontoon_net::log::FILTER, pontoon_net::log::LogFormat::Text)
-        .map_err(|text| Stop { code: 64, text })?;
+    pontoon_net::log::start_from_environment().map_err(|text| Stop { code: 64, text })?;
     if let Some(why) = settings
         .nodes
         .iter()

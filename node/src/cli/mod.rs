@@ -189,7 +189,7 @@ fn run(command: Command) -> Result<(), CommandError> {
                 CommandError::new(code, error.to_string())
             }),
             Command::Connect(options) => {
-                pontoon_net::log::start(pontoon_net::log::FILTER, pontoon_net::log::LogFormat::Text).map_err(|text| CommandError::new(Code::Usage, text))?;
+                pontoon_net::log::start_from_environment().map_err(|text| CommandError::new(Code::Usage, text))?;
                 pontoon_net::descriptors::raise();
                 pontoon_connect::run(options, |line| drop(print(line))).await
             }

@@ -14,6 +14,7 @@ mod demo_worker;
 mod getting_started;
 mod guides;
 mod listener;
+mod log_filter;
 mod metrics;
 mod old_format;
 mod other_users;

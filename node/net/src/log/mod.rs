@@ -68,6 +68,22 @@ pub fn start(filter: &str, format: LogFormat) -> Result<(), String> {
     Ok(())
 }
 
+/// The variable that overrides a node's `log.filter`. Programs without a configuration file read it too.
+pub const FILTER_VARIABLE: &str = "PONTOON__LOG__FILTER";
+
+/// As [`start`], with the filter of [`FILTER_VARIABLE`], or else [`FILTER`].
+///
+/// # Errors
+///
+/// When the filter does not parse.
+pub fn start_from_environment() -> Result<(), String> {
+    let filter = std::env::var(FILTER_VARIABLE)
+        .ok()
+        .filter(|filter| !filter.is_empty());
+    start(filter.as_deref().unwrap_or(FILTER), LogFormat::Text)
+        .map_err(|error| format!("{FILTER_VARIABLE}: {error}"))
+}
+
 /// Writes all pending lines, unless their reader stalls. Call it before the process exits.
 pub fn flush() {
     deferred::flush();

@@ -25,8 +25,9 @@ type Variables = BTreeMap<String, String>;
 const ORIGIN: &str = "PONTOON_INSTALL_URL";
 
 /// The variables that the sidecar itself needs.
-const OF_SIDECAR: [&str; 14] = [
+const OF_SIDECAR: [&str; 15] = [
     "PATH",
+    pontoon_net::log::FILTER_VARIABLE,
     TOKEN_VARIABLE,
     KEY_VARIABLE,
     ORIGIN,

@@ -99,8 +99,7 @@ pub async fn supervise(parent: u32, command: &[OsString]) -> io::Result<u8> {
     platform::protect_memory()?;
     platform::adopt_orphans()?;
     follow_parent(parent, ABORT)?;
-    pontoon_net::log::start(pontoon_net::log::FILTER, pontoon_net::log::LogFormat::Text)
-        .map_err(io::Error::other)?;
+    pontoon_net::log::start_from_environment().map_err(io::Error::other)?;
     let worker = Pid::from_child(&own_command("leashed", command).spawn()?);
     if std::env::var_os(CANARY_VARIABLE).is_none() {
         tracing::info!(target: "pontoon_sidecar::worker::child", pid = worker.as_raw_pid(), "the worker was started");
