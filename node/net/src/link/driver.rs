@@ -21,8 +21,8 @@ use tokio::time::{Instant, Sleep, sleep};
 /// How often a tunnel with large buffers acknowledges and frees memory.
 const TICK: Duration = Duration::from_secs(1);
 
-/// The silence before a ping on a canary: the one tunnel that monitors its network path for all others.
-const CANARY_SILENCE: Duration = Duration::from_secs(1);
+/// The silence before a ping on a monitor: the one tunnel that monitors its network path for all others.
+const MONITOR_SILENCE: Duration = Duration::from_secs(1);
 
 /// The silence before a ping while a response is due. The peer responds to the ping with an ack.
 const WAITING_SILENCE: Duration = Duration::from_millis(2500);
@@ -39,7 +39,7 @@ pub enum Event {
     Up,
     /// Its link is closed or suspect. A suspect one stays in use until it is replaced.
     Down,
-    /// The ping of a canary is late. Other links of its path should be [probed](Handle::probe).
+    /// The ping of a monitor is late. Other links of its path should be [probed](Handle::probe).
     Overdue,
     /// [`Handle::request_move`] was called.
     Move,
@@ -186,13 +186,13 @@ impl Driver {
 fn check(state: &mut State, now: Instant) -> Duration {
     state.signals.check = false;
     state.scheduled = state.activity();
-    let is_canary = state.signals.is_canary;
+    let is_monitor = state.signals.is_monitor;
     let tick = match state.scheduled {
         Activity::Idle | Activity::Waiting => KEEPALIVE + NODE_DELAY,
         Activity::Busy => TICK,
     };
     let max_silence = match state.side {
-        _ if is_canary => CANARY_SILENCE,
+        _ if is_monitor => MONITOR_SILENCE,
         _ if state.tunnel.is_waiting() => WAITING_SILENCE,
         Side::Sidecar => KEEPALIVE,
         Side::Node => KEEPALIVE + NODE_DELAY,
@@ -210,7 +210,7 @@ fn check(state: &mut State, now: Instant) -> Duration {
     match verdict {
         LivenessStatus::Alive => {}
         LivenessStatus::Ping => link.ping(),
-        LivenessStatus::Overdue => state.signals.overdue = is_canary,
+        LivenessStatus::Overdue => state.signals.overdue = is_monitor,
         LivenessStatus::Suspect => {
             let silence = link.liveness.waited(age).unwrap_or_default();
             state.suspend(now - silence, io::ErrorKind::TimedOut);
@@ -340,13 +340,13 @@ impl Handle {
     }
 
     /// Makes the link ping after a second without data, on behalf of all links of its path.
-    pub fn make_canary(&self) {
-        self.signal(|state| (state.signals.is_canary, state.signals.check) = (true, true));
+    pub fn make_monitor(&self) {
+        self.signal(|state| (state.signals.is_monitor, state.signals.check) = (true, true));
     }
 
-    /// Ends the link's role as its path's canary.
-    pub fn relieve_canary(&self) {
-        self.0.state.lock().signals.is_canary = false;
+    /// Ends the link's role as its path's monitor.
+    pub fn relieve_monitor(&self) {
+        self.0.state.lock().signals.is_monitor = false;
     }
 
     /// Pings now, and expects the pong after this round trip.

@@ -151,7 +151,7 @@ pub(super) struct Signals {
     pub(super) is_in_use: bool,
     /// The timer must be set again.
     pub(super) check: bool,
-    pub(super) is_canary: bool,
+    pub(super) is_monitor: bool,
     /// The sidecar's reason for rejecting the `Open`.
     pub(super) rejected: Option<Bytes>,
 }
@@ -327,7 +327,7 @@ impl State {
         let needs_frame = self.tunnel.is_waiting()
             || self.writer.is_some()
             || self.health != Health::Up
-            || self.signals.is_canary;
+            || self.signals.is_monitor;
         if needs_frame || budget::is_half_free() {
             return usize::MAX;
         }

@@ -221,8 +221,8 @@ mod tests {
         assert_eq!(chosen(&catalog, 7), None);
         weigh(&mut catalog, 95, 5);
         let steps = (0..1_000).map(|step| step * (u64::MAX / 1_000) + u64::MAX / 2_000);
-        let canaries = steps.filter(|random| chosen(&catalog, *random) == Some(id(2)));
-        assert_eq!(canaries.count(), 50);
+        let of_second = steps.filter(|random| chosen(&catalog, *random) == Some(id(2)));
+        assert_eq!(of_second.count(), 50);
         weigh(&mut catalog, 0, 100);
         assert_eq!(chosen(&catalog, 0), Some(id(2)));
         assert_eq!(chosen(&catalog, u64::MAX), Some(id(2)));

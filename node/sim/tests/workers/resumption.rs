@@ -257,7 +257,7 @@ fn k_con_8_o_drn_1_streams_leave_a_relay_that_drains() {
 fn k_con_8_stream_survives_the_silent_loss_of_its_own_link() {
     run(async |sim| {
         let (f, function, sidecar) = single_worker(&sim, Worker::start).await;
-        let _canary = Echo::open(&f, &f.nodes[0], &function, Protocol::Grpc).await;
+        let _monitor = Echo::open(&f, &f.nodes[0], &function, Protocol::Grpc).await;
         let mut echo = Echo::open(&f, &f.nodes[0], &function, Protocol::Grpc).await;
         sim.advance(secs(5)).await;
 

@@ -1,6 +1,6 @@
 //! Detects the failure of a network path to a node with one ping a second, however many tunnels use it.
 //!
-//! The oldest tunnel of a path is its canary: a NAT that loses its table spares only newer connections. If the canary's ping is
+//! The oldest tunnel of a path is its monitor: a NAT that loses its table spares only newer connections. If the monitor's ping is
 //! late, all other links of the path ping too, and each decides for itself.
 
 use parking_lot::Mutex;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The minimum time between two probes of all links of a path. When all break together, each in turn is the canary.
+/// The minimum time between two probes of all links of a path. When all break together, each in turn is the monitor.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The address that was dialed, and the entry node.
@@ -43,7 +43,7 @@ impl Paths {
         let mut paths = self.0.lock();
         let path = paths.entry(id.clone()).or_default();
         if path.tunnels.is_empty() {
-            tunnel.make_canary();
+            tunnel.make_monitor();
         }
         path.last += 1;
         path.tunnels.insert(path.last, tunnel.clone());
@@ -56,7 +56,7 @@ impl Paths {
 }
 
 impl Member<'_> {
-    /// If this tunnel is the canary, makes the path's other links send a ping.
+    /// If this tunnel is the monitor, makes the path's other links send a ping.
     pub(crate) fn probe_others(&self, round_trip: RoundTrip) {
         let mut paths = self.paths.0.lock();
         let Some(path) = paths.get_mut(&self.id) else {
@@ -78,9 +78,9 @@ impl Drop for Member<'_> {
             return;
         };
         let removed = tunnels.remove(&self.number);
-        removed.iter().for_each(Handle::relieve_canary);
+        removed.iter().for_each(Handle::relieve_monitor);
         match tunnels.first_key_value() {
-            Some((first, next)) if *first > self.number => next.make_canary(),
+            Some((first, next)) if *first > self.number => next.make_monitor(),
             Some(_) => {}
             None => drop(paths.remove(&self.id)),
         }

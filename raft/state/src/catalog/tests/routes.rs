@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 const FUNCTION: FunctionId = FunctionId(Uuid::from_u128(11));
 const STABLE: VersionId = VersionId(Uuid::from_u128(21));
-const CANARY: VersionId = VersionId(Uuid::from_u128(23));
+const TRIAL: VersionId = VersionId(Uuid::from_u128(23));
 
 pub(super) fn weigh(function: u128, weights: &[(u128, u32)]) -> Command {
     let weights = weights.iter();
@@ -62,11 +62,11 @@ fn weights_are_replaced_together_and_unlisted_versions_get_zero() {
     let reply = world.say(weigh(11, &[(21, 95), (23, 5)]));
     assert_eq!(reply, Reply::Done);
     assert_eq!(world.state.weight(FUNCTION, STABLE), Some(95));
-    assert_eq!(world.state.weight(FUNCTION, CANARY), Some(5));
+    assert_eq!(world.state.weight(FUNCTION, TRIAL), Some(5));
     assert_eq!(world.say(weigh(11, &[(23, 1)])), Reply::Done);
     assert_eq!(world.state.weight(FUNCTION, STABLE), Some(0));
     assert_eq!(world.say(weigh(11, &[])), Reply::Done);
-    assert_eq!(world.state.weight(FUNCTION, CANARY), None);
+    assert_eq!(world.state.weight(FUNCTION, TRIAL), None);
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn each_change_of_a_route_is_audited_and_a_repetition_is_not() {
     assert_eq!(
         world.said_since(before),
         [
-            format!("weigh the versions of function {FUNCTION}: {STABLE}=95, {CANARY}=5"),
+            format!("weigh the versions of function {FUNCTION}: {STABLE}=95, {TRIAL}=5"),
             format!("open sessions of version {STABLE} in there, here only"),
         ]
     );
