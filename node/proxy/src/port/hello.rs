@@ -9,13 +9,11 @@ use crate::timeouts;
 use crate::tunnel::WorkerRef;
 use pontoon_proto::connect::ROUND_TRIP_MAX;
 use pontoon_proto::connect::{MALFORMED_SESSION, NO_REGION, SPARES_MAX, printable};
-use pontoon_proto::id::{NodeBoot, RegionId, RequestId, VersionId, WorkerId};
+use pontoon_proto::id::{RegionId, RequestId, VersionId, WorkerId};
 use pontoon_proto::worker::refused::Reason;
 use pontoon_proto::worker::{Hello, Succession};
 use pontoon_raft::directory::Directory;
-use pontoon_raft::directory::command::{
-    AttachRefusal, Command, ProcessId, Recycling, Reply, SidecarHost,
-};
+use pontoon_raft::directory::command::{AttachRefusal, ProcessId, Recycling, Reply, SidecarHost};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,19 +76,6 @@ impl AcceptedHello {
     pub(super) fn refresh_slots(&mut self, directories: &dyn Directories) {
         if let Some(slots) = directories.slots(self.grant.version) {
             self.slots = slots.clamp(1, self.slots_max);
-        }
-    }
-
-    /// The command that records the attach.
-    pub(super) fn attach(&self, at: NodeBoot, stream: u64) -> Command {
-        Command::AttachWorker {
-            worker: self.worker,
-            name: self.name.clone(),
-            function: self.grant.function,
-            version: self.grant.version,
-            slots: self.slots,
-            at,
-            stream,
         }
     }
 }

@@ -9,6 +9,7 @@
 //! difference.
 
 mod access;
+mod attach;
 pub mod attached;
 mod check;
 mod claims;
@@ -38,6 +39,7 @@ pub mod worker;
 #[cfg(test)]
 mod tests;
 
+pub use attach::Attach;
 pub use read::RecentEnd;
 
 pub use due::EndedBoots;

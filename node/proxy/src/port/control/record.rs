@@ -12,6 +12,7 @@ use pontoon_net::clock;
 use pontoon_proto::peer::pass_reply::Outcome;
 use pontoon_proto::worker::refused::Reason;
 use pontoon_proto::worker::{NodeMessage, Succession};
+use pontoon_raft::directory::Attach;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::attached::AttachedWorker;
 use pontoon_raft::directory::command::{Command, DrainReason, SidecarInfo, Terms};
@@ -147,10 +148,16 @@ impl<'a> Control<'a> {
         let at = self.port.at();
         let directories = &*self.port.directories;
         self.attached = Some(at);
-        let attach = self.hello.attach(at, self.registration.number);
-        let grant = self.hello.grant;
-        let admit = Command::Admit {
-            attach: Box::new(attach),
+        let hello = &self.hello;
+        let grant = hello.grant;
+        let attach = Attach {
+            worker: hello.worker,
+            name: hello.name.clone(),
+            function: grant.function,
+            version: grant.version,
+            slots: hello.slots,
+            at,
+            stream: self.registration.number,
             key: grant.key,
             key_valid: directories
                 .is_key_valid(grant.key)
@@ -163,39 +170,12 @@ impl<'a> Control<'a> {
                 grace_ms: self.grace().as_millis() as u64,
                 round_trip_us: self.heartbeat.round_trip().as_micros() as u64,
             },
+            host: hello.host.clone(),
+            spare_after_ms: hello.spare_after_ms,
+            terms: self.terms(),
+            per_user: directories.per_user(grant.version),
         };
-        let command = Command::AdmitFrom {
-            admit: Box::new(admit),
-            host: self.hello.host.clone(),
-            exclusive: !grant.stateless,
-        };
-        let command = match self.hello.spare_after_ms {
-            Some(after_ms) => Command::AdmitSpare {
-                admit: Box::new(command),
-                after_ms,
-            },
-            None => command,
-        };
-        let command = match self.terms() {
-            Some(terms) => Command::AdmitWithTerms {
-                admit: Box::new(command),
-                worker: self.hello.worker,
-                terms,
-            },
-            None => command,
-        };
-        let command = match directories
-            .per_user(grant.version)
-            .filter(|_| !grant.stateless)
-        {
-            Some(per_user) => Command::AdmitLimited {
-                admit: Box::new(command),
-                worker: self.hello.worker,
-                per_user,
-            },
-            None => command,
-        };
-        let reply = directories.propose(self.hello.region, command, timeouts::SIDECAR_GROUP);
+        let reply = directories.propose(hello.region, attach.into(), timeouts::SIDECAR_GROUP);
         Box::pin(async move { attach_result(reply.await, grant.version) })
     }
 
