@@ -199,8 +199,10 @@ async fn request_admission(
         for node in peers.known() {
             match peers.admit_me(node, request.clone(), REQUEST_TIMEOUT).await {
                 Ok(reply) if !reply.refused.is_empty() => {
-                    let is_held =
-                        config.max_format < FORMAT && reply.refused.contains("formats up to");
+                    let is_held = config.max_format < FORMAT
+                        && reply
+                            .refused
+                            .contains(pontoon_raft::catalog::FORMAT_TOO_OLD);
                     let advice = if is_held {
                         ", or remove cluster.max_format"
                     } else {

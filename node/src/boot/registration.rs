@@ -84,7 +84,7 @@ async fn step(
             Err(why) => {
                 return Err(RemovalReason {
                     // This replica may never get the entry.
-                    removed: why.contains("was removed from the cluster"),
+                    removed: why.contains(pontoon_raft::catalog::NODE_REMOVED),
                     why,
                 });
             }

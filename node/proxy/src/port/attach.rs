@@ -8,8 +8,8 @@ use super::control::Control;
 use super::directories::{Directories, Grant, KeyRejection, is_bound};
 use super::floor;
 use super::hello::{
-    AcceptedHello, Rejection, STANDBY, accept_hello, changed, invalid_key, lost, malformed,
-    read_directory, replaced, shown, unavailable,
+    AcceptedHello, Rejection, accept_hello, changed, invalid_key, lost, malformed, read_directory,
+    replaced, shown, unavailable,
 };
 use super::sidecars::{NewStream, QUEUE, Report, Sender, try_send};
 use super::unauthenticated::ConnectionPermit;
@@ -70,7 +70,7 @@ async fn run(
         () = replaced.cancelled() => return,
         attached = attach(&port, &mut request, &sender, replaced.clone()) => attached,
     };
-    let stateless = matches!(&attached, Err((_, text)) if text == connect::MALFORMED_SESSION)
+    let stateless = matches!(&attached, Err(Rejection { text, .. }) if text == connect::MALFORMED_SESSION)
         && grant(&*port.directories, request.metadata())
             .await
             .is_ok_and(|grant| grant.stateless);
@@ -87,9 +87,13 @@ async fn run(
         }
         Err(rejection) => Some(rejection),
     };
-    if let Some((reason, text)) = rejection {
+    if let Some(Rejection {
+        reason,
+        text,
+        is_standby: standby,
+    }) = rejection
+    {
         // A standby retries for as long as it runs.
-        let standby = text == STANDBY;
         if !standby {
             tracing::info!(reason = %reason.as_str_name(), text, "rejected a sidecar");
         }
@@ -142,7 +146,7 @@ async fn attach<'a>(
     };
     let Some(registration) = port.sidecars.register(hello.worker, stream).await else {
         let text = "another control stream of this worker id is open here";
-        return Err((Reason::AttachedHere, text.to_owned()));
+        return Err(Rejection::new(Reason::AttachedHere, text.to_owned()));
     };
     if is_provisional {
         registration.welcome(welcome(port, &hello, &BTreeSet::new()));
@@ -197,11 +201,14 @@ fn is_provisional(directories: &dyn Directories, hello: &AcceptedHello) -> bool 
 async fn grant(directories: &dyn Directories, metadata: &MetadataMap) -> Result<Grant, Rejection> {
     let authorization = metadata.get("authorization");
     let secret = authorization.and_then(|value| connect::bearer(value.to_str().ok()?));
-    let secret = secret.ok_or((Reason::Key, "no worker key was sent".to_owned()))?;
+    let secret = secret.ok_or(Rejection::new(
+        Reason::Key,
+        "no worker key was sent".to_owned(),
+    ))?;
     let grant = directories.worker_key(secret).await;
     grant.map_err(|refused| match refused {
         KeyRejection::Key => invalid_key(),
-        KeyRejection::Version => (
+        KeyRejection::Version => Rejection::new(
             Reason::VersionUnknown,
             "the version of this worker key does not exist".to_owned(),
         ),
@@ -241,9 +248,10 @@ async fn authenticate(
         Err(_) if grant.key_valid && !foreign_listener.is_empty() => {
             rejected.reject(&host, RejectedFor::ForeignListener(foreign_listener));
         }
-        Err((Reason::Key, _))
-            if grant.key_expired && rejected.reject(&host, RejectedFor::ExpiredKey(grant.key)) =>
-        {
+        Err(Rejection {
+            reason: Reason::Key,
+            ..
+        }) if grant.key_expired && rejected.reject(&host, RejectedFor::ExpiredKey(grant.key)) => {
             tracing::warn!(key = %grant.key, host, "a sidecar was rejected, because its key has expired");
         }
         Err(_)

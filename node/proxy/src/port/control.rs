@@ -231,7 +231,9 @@ impl<'a> Control<'a> {
         self.record_departure(end);
         let reason = end.label();
         tracing::info!(%worker, stream, reason, "a sidecar's control stream has ended");
-        let text = rejection.as_ref().map_or(&self.death, |(_, text)| text);
+        let text = rejection
+            .as_ref()
+            .map_or(&self.death, |rejection| &rejection.text);
         let label = WorkerLabel {
             name: self.hello.name.clone(),
             host: self.hello.host.name.clone(),
@@ -296,7 +298,7 @@ impl<'a> Control<'a> {
                 Some(attached) = OptionFuture::from(attaching.as_mut()) => {
                     attaching = None;
                     match attached {
-                        Err((Reason::Unavailable, _)) => check.reset_after(ATTACH_RETRY_DELAY),
+                        Err(Rejection { reason: Reason::Unavailable, .. }) => check.reset_after(ATTACH_RETRY_DELAY),
                         Err(rejection) => return Err(rejection),
                         Ok(()) => self.registration.confirm(),
                     }

@@ -24,12 +24,25 @@ const SLOTS_MAX: u32 = 16_384;
 /// The longest worker name that the directory keeps, in bytes.
 const NAME_MAX: usize = 128;
 
-/// The rejection of a sidecar that must stand by. It is temporary.
-pub(super) const STANDBY: &str =
-    "another sidecar serves this worker process; this one takes over when that one exits";
+/// The reason why a sidecar is rejected.
+#[derive(Clone, Debug)]
+pub(super) struct Rejection {
+    pub(super) reason: Reason,
+    /// The message for its operator.
+    pub(super) text: String,
+    /// It must wait until another sidecar of its worker has exited.
+    pub(super) is_standby: bool,
+}
 
-/// The reason why a sidecar is rejected, with a message for its operator.
-pub(super) type Rejection = (Reason, String);
+impl Rejection {
+    pub(super) fn new(reason: Reason, text: String) -> Self {
+        Self {
+            reason,
+            text,
+            is_standby: false,
+        }
+    }
+}
 
 /// A valid hello.
 #[derive(Clone)]
@@ -91,7 +104,7 @@ pub(super) fn attach_result(
         Ok(Reply::AttachRefused(AttachRefusal::Replaced)) => Err(replaced()),
         Ok(Reply::AttachRefused(AttachRefusal::Changed)) => Err(changed()),
         Ok(Reply::AttachRefused(AttachRefusal::Key)) => Err(invalid_key()),
-        Ok(Reply::AttachRefused(AttachRefusal::Twin)) => Err(unavailable(STANDBY)),
+        Ok(Reply::AttachRefused(AttachRefusal::Twin)) => Err(standby()),
         Ok(other) => {
             tracing::debug!(?other, "the directory did not accept a worker's attach");
             Err(unavailable("the node is still starting"))
@@ -114,35 +127,44 @@ pub(super) fn lost(version: VersionId) -> Rejection {
         "this worker id was declared lost, and its sessions have ended. If it was unreachable for longer than its version's \
          --grace, raise that: `pontoon version set {version} --grace DURATION`"
     );
-    (Reason::WorkerId, text)
+    Rejection::new(Reason::WorkerId, text)
 }
 
 pub(super) fn region_removed() -> Rejection {
     let text = "this worker's region was removed from the cluster, and its sessions have ended: restart the sidecar with another --region";
-    (Reason::WorkerId, text.to_owned())
+    Rejection::new(Reason::WorkerId, text.to_owned())
 }
 
 pub(super) fn replaced() -> Rejection {
     let text = "another sidecar has taken over this worker: run only one for each worker";
-    (Reason::Replaced, text.to_owned())
+    Rejection::new(Reason::Replaced, text.to_owned())
 }
 
 pub(super) fn invalid_key() -> Rejection {
     let text = "the worker key is unknown, revoked, expired or not a worker key";
-    (Reason::Key, text.to_owned())
+    Rejection::new(Reason::Key, text.to_owned())
 }
 
 pub(super) fn changed() -> Rejection {
     let text = "this worker id is registered with a different slot count or version";
-    (Reason::WorkerId, text.to_owned())
+    Rejection::new(Reason::WorkerId, text.to_owned())
+}
+
+pub(super) fn standby() -> Rejection {
+    let text =
+        "another sidecar serves this worker process; this one takes over when that one exits";
+    Rejection {
+        is_standby: true,
+        ..unavailable(text)
+    }
 }
 
 pub(super) fn malformed(text: &str) -> Rejection {
-    (Reason::Malformed, text.to_owned())
+    Rejection::new(Reason::Malformed, text.to_owned())
 }
 
 pub(super) fn unavailable(text: &str) -> Rejection {
-    (Reason::Unavailable, text.to_owned())
+    Rejection::new(Reason::Unavailable, text.to_owned())
 }
 
 /// Rejects a sidecar whose catalog incarnation the local replica lacks. A final rejection ends its sessions, so only a node with the
@@ -155,7 +177,7 @@ async fn other_incarnation(
 ) -> Rejection {
     let home = directories.read(region, timeouts::SIDECAR_GROUP);
     match tokio::join!(directories.read_incarnation(), home) {
-        (Ok(Some(own)), Ok(_)) if own != theirs => (
+        (Ok(Some(own)), Ok(_)) if own != theirs => Rejection::new(
             Reason::WorkerId,
             format!(
                 "node {node} belongs to another incarnation of the cluster than this worker id; one of them is from before a restore"
@@ -199,7 +221,7 @@ pub(super) async fn accept_hello(
             .ok_or_else(|| malformed("version_id must have 16 bytes"))?
     };
     if version != grant.version {
-        return Err((
+        return Err(Rejection::new(
             Reason::Key,
             format!("the worker key is not for version {version}"),
         ));
@@ -225,13 +247,13 @@ pub(super) async fn accept_hello(
     if !grant.key_valid
         && (directories.is_cut_off(grant.key) || !directories.replica(region).is_some_and(known))
     {
-        let (reason, text) = invalid_key();
+        let Rejection { reason, text, .. } = invalid_key();
         let detail = if grant.key_expired {
             ": the key has expired"
         } else {
             ""
         };
-        return Err((reason, text + detail));
+        return Err(Rejection::new(reason, text + detail));
     }
     if !hello.incarnation.is_empty() && incarnation.is_none_or(|own| own != hello.incarnation[..]) {
         return Err(other_incarnation(directories, node, region, &hello.incarnation).await);

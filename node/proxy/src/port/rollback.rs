@@ -27,7 +27,7 @@ pub(super) async fn check(
         .await;
     proposed.map_err(|_| unavailable("the worker's home group did not respond"))?;
     let text = "the cluster's data has gone back to an earlier state, and this worker's sessions have ended";
-    Err((Reason::WorkerId, text.to_owned()))
+    Err(Rejection::new(Reason::WorkerId, text.to_owned()))
 }
 
 async fn is_ahead(directories: &dyn Directories, hello: &AcceptedHello) -> Result<bool, Rejection> {

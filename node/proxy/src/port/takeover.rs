@@ -10,7 +10,7 @@
 //! A stateless worker has no bindings. If the directory does not respond, it attaches under its own id instead (C-ANY-13).
 
 use super::directories::{Directories, NoResponse};
-use super::hello::{AcceptedHello, Rejection, STANDBY, read_directory, unavailable};
+use super::hello::{AcceptedHello, Rejection, read_directory, standby, unavailable};
 use crate::timeouts;
 use pontoon_net::clock;
 use pontoon_proto::id::WorkerId;
@@ -78,7 +78,7 @@ pub(super) fn unconfirmed(directories: &dyn Directories, hello: &AcceptedHello) 
     if is_drained(directories, hello) {
         return unavailable(DRAINED);
     }
-    (
+    Rejection::new(
         Reason::WorkerId,
         "the worker's home group did not confirm the takeover".to_owned(),
     )
@@ -108,7 +108,7 @@ pub(super) fn reject_duplicate_sidecar(
             .twin(process, hello.grant.version, &hello.name)
             .filter(|_| hello.held.is_empty())
     };
-    twin().map_or(Ok(()), |_| Err(unavailable(STANDBY)))
+    twin().map_or(Ok(()), |_| Err(standby()))
 }
 
 /// The bindings for the welcome of a sidecar whose takeover has been committed; `None` for other sidecars.

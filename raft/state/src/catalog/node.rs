@@ -8,6 +8,12 @@ use crate::member::boot_before;
 use pontoon_proto::id::{NodeBoot, NodeId, RegionId};
 use std::sync::Arc;
 
+/// The beginning of the rejection of a node whose newest format is too old. A reply has only its text, which a node looks for.
+pub const FORMAT_TOO_OLD: &str = "this build supports entry formats up to";
+
+/// The same for a part of the rejection of a node that was removed.
+pub const NODE_REMOVED: &str = "was removed from the cluster";
+
 impl Catalog {
     /// Assigns a number and a data epoch to a node with an empty data directory. A retry with the same data directory gets the same
     /// reply.
@@ -31,7 +37,7 @@ impl Catalog {
         } = admission;
         if node.format < self.format() {
             return Err(Reply::Refused(format!(
-                "this build supports entry formats up to {}, but the cluster uses format {}: \
+                "{FORMAT_TOO_OLD} {}, but the cluster uses format {}: \
                  upgrade this node",
                 node.format,
                 self.format()
@@ -111,7 +117,7 @@ impl Catalog {
         if let Some(known) = self.node(id) {
             if known.status == NodeStatus::Removed {
                 return Err(Reply::Refused(format!(
-                    "node {} was removed from the cluster: to use this machine again, give it an \
+                    "node {} {NODE_REMOVED}: to use this machine again, give it an \
                      empty data directory",
                     known.name
                 )));

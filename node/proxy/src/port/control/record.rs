@@ -45,7 +45,14 @@ impl<'a> Control<'a> {
             COMMIT_WAIT * u32::from(directories.has_quorum(self.hello.region))
         };
         let reply = timeout(wait, self.propose_attach()).await;
-        self.is_unconfirmed = matches!(reply, Err(_) | Ok(Err((Reason::Unavailable, _))));
+        self.is_unconfirmed = matches!(
+            reply,
+            Err(_)
+                | Ok(Err(Rejection {
+                    reason: Reason::Unavailable,
+                    ..
+                }))
+        );
         if !self.is_unconfirmed {
             reply.unwrap_or(Ok(()))?;
         } else if self
