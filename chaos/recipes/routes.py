@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from deployment import API, WORKERS, Deployment, require, shell, wait_until
 from programs import HERE
 
-TABLE = HERE.parents[1] / "node/proxy/src/llm/table.rs"
+TABLE = HERE.parents[1] / "node/llm/src/table.rs"
 PORT = 8000
 
 # The first worker's server.

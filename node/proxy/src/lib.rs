@@ -16,7 +16,6 @@
 //! | [`auth`] | credentials, and the callers behind them |
 //! | [`tunnel`], [`relay`] | one running tunnel, and those that pass through this node |
 //! | [`health`] | failing and stalled workers |
-//! | [`llm`] | the routes and formats of LLM servers |
 //! | [`io`] | buffers, windows and wrappers of byte streams |
 
 pub mod admission;
@@ -26,7 +25,6 @@ pub mod call;
 pub mod health;
 pub mod io;
 pub mod listen;
-mod llm;
 mod outcome;
 pub mod peer;
 pub mod port;

@@ -2,9 +2,9 @@
 //!
 //! Worker health, retries, the log, metrics, usage and the cluster's findings all use this one [`Outcome`].
 
-use crate::llm::events::ErrorEvent;
 use h2::Reason;
 use http::StatusCode;
+use pontoon_llm::ErrorEvent;
 use pontoon_proto::fault::{Blame, Fault};
 use std::fmt;
 use std::time::Duration;

@@ -12,6 +12,7 @@ const PACKAGES: &[&str] = &[
     "node/net/src",
     "node/sim/src",
     "node/netem/src",
+    "node/llm/src",
     "node/proxy/src",
     "node/sidecar/src",
     "node/ctl/src",

@@ -36,7 +36,7 @@ const PURE: &[&str] = &[
     "node/proxy/src/balance/rank.rs",
     "node/proxy/src/call/retry.rs",
     "node/proxy/src/call/rewrite/caching.rs",
-    "node/proxy/src/llm",
+    "node/llm/src",
     "node/proxy/src/call/select/allow.rs",
     "node/proxy/src/call/models/resolve.rs",
     "node/proxy/src/call/models/plan.rs",
@@ -305,24 +305,16 @@ fn confined_apis_are_used_only_in_their_modules() {
 }
 
 #[test]
-fn only_llm_knows_the_paths_of_llm_servers_and_it_uses_no_other_module() {
+fn only_llm_knows_the_paths_of_llm_servers() {
     let mut wrong = Vec::new();
     for source in sources() {
-        let Some(path) = source
-            .path
-            .strip_prefix("node/proxy/src/")
-            .filter(|path| !path.contains("tests"))
-        else {
+        if !source.path.starts_with("node/proxy/src/") || source.path.contains("tests") {
             continue;
-        };
-        let forbidden = if path.starts_with("llm/") {
-            &["crate::"][..]
-        } else {
-            &["\"/v1", "\"/api/"]
-        };
+        }
+        let forbidden = ["\"/v1", "\"/api/"];
         let code = source.code(false);
         let found = forbidden.iter().filter(|text| code.contains(**text));
-        wrong.extend(found.map(|text| format!("{} has {text}: see llm/mod.rs", source.path)));
+        wrong.extend(found.map(|text| format!("{} has {text}: move it to node/llm", source.path)));
     }
     report(wrong);
 }
@@ -500,6 +492,7 @@ fn licences_are_accepted_and_packages_depend_one_way() {
         "pontoon-sidecar",
         "pontoon-ctl",
         "pontoon-connect",
+        "pontoon-llm",
         "pontoon-proxy",
         "pontoon",
         "pontoon-sim",

@@ -4,7 +4,7 @@
 use super::fair_cache::FairCache;
 use super::queue::{User, decrement};
 use super::rank::{Cached, Order, mix};
-use crate::llm::prefix::Prefixes;
+use pontoon_llm::Prefixes;
 use pontoon_proto::id::WorkerId;
 use std::collections::BTreeMap;
 

@@ -41,7 +41,6 @@ pub use models::cache::LookupCache;
 pub use origin::Origin;
 pub use rewrite::headers::{CookiePolicy, SUBJECT_RULE, is_unambiguous_subject};
 
-use crate::llm::route::Route;
 use crate::outcome::Ending;
 use crate::session::SessionService;
 use crate::telemetry::access_log::AccessLog;
@@ -51,6 +50,7 @@ use exchange::upgrade::Upgrade;
 use exchange::{End, Exchange};
 use http::Request;
 use in_flight::{EndedBy, Registration};
+use pontoon_llm::Route;
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::{clock, random, tasks};
 use pontoon_proto::fault::Fault;

@@ -8,13 +8,12 @@ use super::Call;
 use super::exchange::Exchange;
 use super::stop::Stop;
 use crate::auth::identity::Caller;
-use crate::llm::changes;
-use crate::llm::fields::{self, Fields, Reading};
-use crate::llm::table::Subject;
 use crate::session::SessionService;
 use buffer::Limits;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use http::{Method, request};
+use pontoon_llm::Subject;
+use pontoon_llm::{Fields, Reading};
 use pontoon_net::tasks;
 use pontoon_proto::fault::Fault;
 use std::sync::Arc;
@@ -64,7 +63,7 @@ pub(super) async fn read<J: SessionService>(
     let parts = call.parts;
     let mut fields = Fields::unread(Reading::Ambiguous);
     if parts.method == Method::CONNECT || !exchange.has_body() {
-        fields = fields::in_query(parts.uri.query().unwrap_or_default());
+        fields = pontoon_llm::fields_in_query(parts.uri.query().unwrap_or_default());
     } else {
         let user = (caller.tenant, caller.owner);
         let body = buffer::read(call, exchange, user, BODY_MAX, limits)
@@ -79,9 +78,10 @@ pub(super) async fn read<J: SessionService>(
             let change = call.route.change().filter(|_| !is_compressed(parts));
             let parse = move || {
                 let content_type = content_type.as_ref().and_then(|value| value.to_str().ok());
-                let mut fields = fields::in_body(content_type.unwrap_or_default(), &body, is_chat);
+                let mut fields =
+                    pontoon_llm::fields_in_body(content_type.unwrap_or_default(), &body, is_chat);
                 if let Some(change) = change.filter(|_| fields.reading == Reading::Complete) {
-                    fields.change = changes::read(change, &body);
+                    fields.change = pontoon_llm::read_change(change, &body);
                 }
                 fields
             };

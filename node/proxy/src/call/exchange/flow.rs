@@ -17,7 +17,7 @@ use crate::call::rewrite::headers::{self, SESSION};
 use crate::call::rewrite::request_head;
 use crate::health::OutputFilter;
 use crate::io::streams::Share;
-use crate::llm::tokens::TokenReader;
+use pontoon_llm::TokenReader;
 use pontoon_net::host::Local;
 
 use bytes::Bytes;

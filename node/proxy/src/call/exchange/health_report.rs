@@ -3,9 +3,9 @@
 use super::flow::Flow;
 use super::{End, Exchange};
 use crate::health::{OutputFilter, Watch, Watched};
-use crate::llm::events::ErrorEvent;
 use crate::outcome::{Facts, Outcome};
 use crate::tunnel::WorkerStream;
+use pontoon_llm::ErrorEvent;
 
 use http::{Response, StatusCode};
 use std::sync::Arc;

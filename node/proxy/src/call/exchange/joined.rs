@@ -1,7 +1,6 @@
 //! Ends a response only once other workers have made the same change, and turns it into an error if one has failed (C-MOD-9).
 
 use super::stream_error::StreamError;
-use crate::llm::progress;
 use bytes::{Bytes, BytesMut};
 use http::StatusCode;
 use std::pin::Pin;
@@ -43,7 +42,7 @@ impl Joined {
     ) -> Poll<Option<Result<Bytes, StreamError>>> {
         while !self.has_ended {
             match ready!(poll_own(cx)).transpose()? {
-                Some(data) if self.held.is_empty() && !progress::has_success(&data) => {
+                Some(data) if self.held.is_empty() && !pontoon_llm::has_success(&data) => {
                     return Poll::Ready(Some(Ok(data)));
                 }
                 Some(data) => self.held.extend_from_slice(&data),
@@ -60,7 +59,7 @@ impl Joined {
         self.others = None;
         let end = match result.map_err(|_| StreamError::default())? {
             Ok(()) => self.held.split().freeze(),
-            Err(failure) => progress::error_line(&failure.message).into(),
+            Err(failure) => pontoon_llm::error_line(&failure.message).into(),
         };
         Poll::Ready((!end.is_empty()).then_some(Ok(end)))
     }

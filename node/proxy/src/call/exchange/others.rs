@@ -3,7 +3,6 @@
 use super::body::Source;
 use super::joined::{Failure, Joined, Others};
 use super::{End, Exchange, length};
-use crate::llm::progress;
 use bytes::Bytes;
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderValue, Response};
@@ -45,7 +44,7 @@ impl Exchange {
         if let Ok(Err(failure)) = result
             && is_success
         {
-            let error = Bytes::from(progress::error_line(&failure.message));
+            let error = Bytes::from(pontoon_llm::error_line(&failure.message));
             *head.status_mut() = failure.status;
             let headers = head.headers_mut();
             headers.remove(CONTENT_ENCODING);

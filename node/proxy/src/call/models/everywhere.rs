@@ -11,14 +11,13 @@ use crate::call::exchange::joined::Failure;
 use crate::call::exchange::pending_response;
 use crate::call::local;
 use crate::call::stop::Stop;
-use crate::llm::table::ModelChange;
-use crate::llm::{lists, progress};
 use crate::session::SessionService;
 use crate::timeouts;
 use bytes::Bytes;
 use futures::future::join_all;
 use http::StatusCode;
 use http::header::{ACCEPT_ENCODING, CONTENT_LENGTH};
+use pontoon_llm::ModelChange;
 use pontoon_proto::fault::Fault;
 
 use std::future::poll_fn;
@@ -37,7 +36,7 @@ pub(super) async fn listing<J: SessionService>(
     if pool.candidates.len() < 2 {
         return Ok(pool.candidates.clone());
     }
-    let name = lists::canonical(model);
+    let name = pontoon_llm::canonical_model(model);
     // A success must not leave out a worker that is only slow.
     let may_list = |one: &&Candidate| {
         let list = catalog
@@ -45,7 +44,7 @@ pub(super) async fn listing<J: SessionService>(
             .and_then(|models| models.list(one.worker)?.as_deref());
         list.is_none_or(|list| {
             list.iter()
-                .any(|listed| lists::canonical(&listed.id) == name)
+                .any(|listed| pontoon_llm::canonical_model(&listed.id) == name)
         })
     };
     let ModelSearch { found, unknown } = pool.search_model(model).await?;
@@ -67,7 +66,7 @@ pub(super) async fn narrow<J: SessionService>(
     targets.sort_unstable_by_key(|one| one.worker);
     if targets.is_empty() {
         // Concurrent pulls of a new model meet at one worker.
-        let name = lists::canonical(change.model);
+        let name = pontoon_llm::canonical_model(change.model);
         targets.extend(pool.choose_by_hash(name.as_bytes()).await?.cloned());
     } else if pool.candidates.len() > 1 {
         require_inputs(&mut pool, &targets, change).await?;
@@ -126,7 +125,7 @@ async fn require_inputs<J: SessionService>(
 }
 
 fn conflict(reason: &str) -> Stop {
-    let line = progress::error_line(&format!("nothing was changed: {reason}"));
+    let line = pontoon_llm::error_line(&format!("nothing was changed: {reason}"));
     Stop::Respond(Box::new(local::with_body(
         StatusCode::CONFLICT,
         "application/json",
@@ -205,7 +204,7 @@ async fn change_one<J: SessionService>(
         end.extend_from_slice(&data);
         end.drain(..end.len().saturating_sub(END_MAX));
     }
-    match progress::final_error(&end) {
+    match pontoon_llm::final_error(&end) {
         None if head.status.is_success() => Ok(()),
         Some(error) if head.status.is_success() => Err((StatusCode::BAD_GATEWAY, error)),
         error => Err((

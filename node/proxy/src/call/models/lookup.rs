@@ -12,7 +12,6 @@ use crate::call::rewrite::identity_headers::IdentityValues;
 use crate::call::rewrite::request_head::{self, CallInfo};
 use crate::call::rewrite::worker_host::WorkerHost;
 use crate::call::select::admit::CallSettings;
-use crate::llm::{changes, lists};
 use crate::session::SessionService;
 use crate::tunnel::{CallKind, WorkerStream};
 use futures::FutureExt as _;
@@ -202,8 +201,8 @@ impl<J: SessionService> WorkerLookup<'_, J> {
             found: Vec::new(),
             unknown: Vec::new(),
         };
-        let model = lists::canonical(model);
-        let is_meant = |name: String| lists::canonical(&name) == model;
+        let model = pontoon_llm::canonical_model(model);
+        let is_meant = |name: String| pontoon_llm::canonical_model(&name) == model;
         let catalog = self.call.cx.catalog.state();
         for one in &self.candidates {
             let models = catalog.models(one.version());
@@ -219,7 +218,7 @@ impl<J: SessionService> WorkerLookup<'_, J> {
         let asked = search.unknown.clone();
         let read = |one, response: Option<(StatusCode, Vec<u8>)>| {
             match response {
-                Some((StatusCode::OK, body)) if lists::names(&body).any(is_meant) => {
+                Some((StatusCode::OK, body)) if pontoon_llm::listed_names(&body).any(is_meant) => {
                     search.found.push(one)
                 }
                 Some((StatusCode::OK | StatusCode::NOT_FOUND, _)) => {}
@@ -227,7 +226,7 @@ impl<J: SessionService> WorkerLookup<'_, J> {
             }
             search.unknown.retain(|other| !std::ptr::eq(*other, one));
         };
-        self.get_from(asked, lists::MODELS, Collect::Bodies, read)
+        self.get_from(asked, pontoon_llm::MODELS, Collect::Bodies, read)
             .await?;
         Ok(search)
     }
@@ -246,7 +245,7 @@ impl<J: SessionService> WorkerLookup<'_, J> {
                 found.extend(status.is_success().then(|| one.clone()));
             }
         };
-        self.get_from_each(&changes::upload_path(digest), Collect::Heads, read)
+        self.get_from_each(&pontoon_llm::upload_path(digest), Collect::Heads, read)
             .await?;
         if responses < self.candidates.len() {
             return Err(Fault::NoWorkerInTime);
@@ -286,7 +285,7 @@ impl<J: SessionService> WorkerLookup<'_, J> {
             let Some((StatusCode::OK, body)) = response else {
                 return;
             };
-            let Some(entries) = lists::ollama_entries(&body) else {
+            let Some(entries) = pontoon_llm::ollama_entries(&body) else {
                 return;
             };
             let merged = merged.get_or_insert_default();
@@ -303,7 +302,7 @@ impl<J: SessionService> WorkerLookup<'_, J> {
         };
         self.get_from_each(self.call.parts.uri.path(), Collect::Bodies, read)
             .await?;
-        Ok(merged.map(|entries| lists::ollama_list(entries.into_values())))
+        Ok(merged.map(|entries| pontoon_llm::ollama_list(entries.into_values())))
     }
 
     /// [`Self::get_from`] for all candidates.

@@ -2,12 +2,12 @@
 
 use crate::call::body::buffer::Limits;
 use crate::call::body::{self, BODY_MAX};
-use crate::llm::changes::UNLOAD_BYTES_MAX;
-use crate::llm::fields::{self, Fields, Reading};
-use crate::llm::route::Route;
-use crate::llm::table::{Class, List, ModelChange, Subject};
 use http::header::CONTENT_LENGTH;
 use http::{Method, request};
+use pontoon_llm::Route;
+use pontoon_llm::UNLOAD_BYTES_MAX;
+use pontoon_llm::{Class, List, ModelChange, Subject};
+use pontoon_llm::{Fields, Reading};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -242,7 +242,10 @@ impl<'a> Facts<'a> {
         // The server might find a model that the node can't read.
         let is_hidden = has_body && body::is_compressed(request)
             || fields.has_form_model
-            || fields::other_in_query(request.uri.query().unwrap_or_default(), model.as_deref())
+            || pontoon_llm::other_fields_in_query(
+                request.uri.query().unwrap_or_default(),
+                model.as_deref(),
+            )
             || route.hides_models();
         match model {
             _ if is_hidden => Uses::Unknown,

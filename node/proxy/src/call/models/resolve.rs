@@ -4,7 +4,6 @@
 use super::plan::Uses;
 use crate::auth::identity::Caller;
 use crate::call::select::function_name;
-use crate::llm::lists;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{FunctionId, TenantId};
 use pontoon_raft::catalog::command::{Api, Function, Version, VersionState};
@@ -171,7 +170,7 @@ pub(super) fn function(
 
 /// The listed model that has this name among its `aliases`, or else in another letter case. Only for `--models auto`.
 fn other_name<'a>(all: impl Iterator<Item = &'a Models>, name: &str) -> Option<&'a str> {
-    let has_alias = lists::has_alias(name);
+    let has_alias = pontoon_llm::has_alias(name);
     let mut other_case = None;
     for model in all
         .filter(|models| models.only().is_empty())

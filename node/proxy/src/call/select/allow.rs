@@ -1,8 +1,8 @@
 //! Checks a request against its key's allowlist of HTTP methods and paths (C-KEY-8). Pure.
 
-use crate::llm::route::Route;
 use http::header::CONTENT_LENGTH;
 use http::{Method, request};
+use pontoon_llm::Route;
 use pontoon_raft::catalog::{INFERENCE, rule_covers};
 
 /// Headers with which some servers and frameworks replace the method or the path.

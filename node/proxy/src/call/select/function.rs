@@ -4,9 +4,9 @@
 use super::{admit, host};
 use crate::auth::identity::Caller;
 use crate::call::models::resolve;
-use crate::llm::route::Route;
 use http::header::CONTENT_TYPE;
 use http::{Method, request};
+use pontoon_llm::Route;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{Dialect, Head};
 use pontoon_proto::id::FunctionId;

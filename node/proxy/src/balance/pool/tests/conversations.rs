@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::balance::{Conversation, LaterTurn};
-use crate::llm::prefix::{PrefixHasher, Prefixes};
+use pontoon_llm::{PrefixHasher, Prefixes};
 
 /// A call of a conversation, with the size of its history in KiB unless it is the first.
 fn turn(conversation: u32, kib: Option<u32>) -> Requirements {

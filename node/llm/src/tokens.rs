@@ -8,7 +8,7 @@ use super::nesting::Nesting;
 use http::HeaderMap;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use memchr::memmem::Finder;
-use pontoon_raft::catalog::is_model_name;
+use pontoon_state::catalog::is_model_name;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::sync::{Arc, LazyLock};
@@ -36,23 +36,27 @@ const CHOICE_DEPTH: i32 = 3;
 
 /// The tokens of one call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Tokens {
+pub struct Tokens {
     /// Includes `cached`.
-    pub(crate) input: u64,
-    pub(crate) cached: u64,
-    pub(crate) output: u64,
+    pub input: u64,
+    /// The input tokens that came from the prompt cache.
+    pub cached: u64,
+    /// The generated tokens.
+    pub output: u64,
 }
 
 /// The facts that a successful response of an LLM server has reported.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Report {
-    pub(crate) tokens: Option<Tokens>,
-    pub(crate) model: Option<Arc<str>>,
+pub struct Report {
+    /// The token counts.
+    pub tokens: Option<Tokens>,
+    /// The model that has responded.
+    pub model: Option<Arc<str>>,
 }
 
 /// The reader of one response.
 #[derive(Debug, Default)]
-pub(crate) struct TokenReader {
+pub struct TokenReader {
     /// False for a compressed or binary response.
     is_readable: bool,
     /// The model is not known from the request, and no window has been searched yet.
@@ -181,7 +185,8 @@ impl Counts {
 }
 
 impl TokenReader {
-    pub(crate) fn new(headers: &HeaderMap, needs_model: bool) -> Self {
+    /// A reader for a response with these headers. With `needs_model`, it also looks for the model's name.
+    pub fn new(headers: &HeaderMap, needs_model: bool) -> Self {
         let kind = headers
             .get(CONTENT_TYPE)
             .map_or(&[][..], |value| value.as_bytes());
@@ -200,7 +205,8 @@ impl TokenReader {
         }
     }
 
-    pub(crate) fn observe(&mut self, mut data: &[u8]) {
+    /// Reads the next part of the body.
+    pub fn observe(&mut self, mut data: &[u8]) {
         while self.is_readable && !data.is_empty() {
             if self.window.len() == WINDOW {
                 self.search();
@@ -223,12 +229,12 @@ impl TokenReader {
     }
 
     /// The last error so far, unless output has followed it.
-    pub(crate) fn error_event(&self) -> Option<ErrorEvent> {
+    pub fn error_event(&self) -> Option<ErrorEvent> {
         self.events.error
     }
 
     /// The counts of a stream that is not `is_whole`, or that ends in an error, apply only if they were final.
-    pub(crate) fn finish(mut self, is_whole: bool) -> Report {
+    pub fn finish(mut self, is_whole: bool) -> Report {
         self.search();
         let is_final = self.events.error.is_none()
             && !(self.has_several && self.has_timings)

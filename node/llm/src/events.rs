@@ -82,8 +82,10 @@ const UNFINISHED: [&[u8]; 5] = [
     b"\"stop\":false",
 ];
 
+/// An error within a stream, by whose fault it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ErrorEvent {
+pub enum ErrorEvent {
+    /// The server has failed.
     OfServer,
     /// It has a code of 4xx other than 429, or a type such as `invalid_request_error`.
     OfClient,

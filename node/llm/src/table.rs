@@ -17,11 +17,14 @@ pub(super) struct Row {
     pub(super) access: Access,
 }
 
+/// The effect of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Class {
+pub enum Class {
     /// Runs a model.
     Run,
+    /// Reads a server's state.
     Read,
+    /// Lists models or objects.
     List(List),
     /// Changes the state of one server.
     Change,
@@ -29,21 +32,29 @@ pub(crate) enum Class {
     ChangeModel(ModelChange),
 }
 
+/// The contents of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum List {
+pub enum List {
+    /// The models of OpenAI's API.
     Models,
     /// Ollama's installed models.
     Installed,
     /// Ollama's loaded models, with an entry for each copy.
     Loaded,
+    /// Stored objects, such as files.
     Objects,
 }
 
+/// A change of a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ModelChange {
+pub enum ModelChange {
+    /// Downloads it.
     Pull,
+    /// Deletes it.
     Delete,
+    /// Creates it from another, or from uploads.
     Create,
+    /// Gives it a second name.
     Copy,
     /// Only its body tells it from a request that runs the model.
     Unload,
@@ -51,7 +62,7 @@ pub(crate) enum ModelChange {
 
 /// The place of the model or the stored object that a request is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Subject {
+pub enum Subject {
     /// `model`, in the body or the query.
     Model,
     /// `model`, and the messages or the `previous_response_id` of a conversation.
@@ -71,7 +82,8 @@ pub(crate) enum Subject {
 }
 
 impl Subject {
-    pub(crate) fn is_file(self) -> bool {
+    /// Whether the request's body is a file.
+    pub fn is_file(self) -> bool {
         matches!(self, File | Upload)
     }
 }

@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 /// The path of OpenAI's list.
-pub(crate) const MODELS: &str = "/v1/models";
+pub const MODELS: &str = "/v1/models";
 
 /// OpenAI's list, or one of Ollama's.
 #[derive(Deserialize)]
@@ -28,7 +28,7 @@ fn name_of(entry: &RawValue) -> Option<String> {
 }
 
 /// The one spelling of all those that Ollama takes for a model: it ignores case, and has a default registry, namespace and tag.
-pub(crate) fn canonical(name: &str) -> String {
+pub fn canonical(name: &str) -> String {
     let name = name.to_ascii_lowercase();
     let short = ["https://", "http://", "registry.ollama.ai/", "library/"]
         .iter()
@@ -39,7 +39,7 @@ pub(crate) fn canonical(name: &str) -> String {
 }
 
 /// The names in OpenAI's list.
-pub(crate) fn names(body: &[u8]) -> impl Iterator<Item = String> {
+pub fn names(body: &[u8]) -> impl Iterator<Item = String> {
     let list = serde_json::from_slice::<List<'_>>(body).ok();
     list.and_then(|list| list.data)
         .into_iter()
@@ -48,7 +48,7 @@ pub(crate) fn names(body: &[u8]) -> impl Iterator<Item = String> {
 }
 
 /// The names and entries in one of Ollama's lists; `None` if the body is none.
-pub(crate) fn ollama_entries(body: &[u8]) -> Option<impl Iterator<Item = (String, &str)>> {
+pub fn ollama_entries(body: &[u8]) -> Option<impl Iterator<Item = (String, &str)>> {
     let entries = serde_json::from_slice::<List<'_>>(body).ok()?.models?;
     Some(
         entries
@@ -57,12 +57,13 @@ pub(crate) fn ollama_entries(body: &[u8]) -> Option<impl Iterator<Item = (String
     )
 }
 
-pub(crate) fn ollama_list(entries: impl Iterator<Item = String>) -> String {
+/// The body of one of Ollama's lists, with these entries in JSON.
+pub fn ollama_list(entries: impl Iterator<Item = String>) -> String {
     format!(r#"{{"models":[{}]}}"#, Vec::from_iter(entries).join(","))
 }
 
 /// Returns a test of whether an entry has a name among its `aliases`, as those of llama-server do.
-pub(crate) fn has_alias(name: &str) -> impl Fn(&str) -> bool {
+pub fn has_alias(name: &str) -> impl Fn(&str) -> bool {
     #[derive(Deserialize)]
     struct Aliases {
         aliases: Vec<String>,

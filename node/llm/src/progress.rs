@@ -4,12 +4,12 @@ use serde::Deserialize;
 use serde_json::json;
 
 /// Whether a part of a response has the line after which clients take the change as done.
-pub(crate) fn has_success(data: &[u8]) -> bool {
+pub fn has_success(data: &[u8]) -> bool {
     memchr::memmem::find(data, b"\"success\"").is_some()
 }
 
 /// The error with which a response ends, if any.
-pub(crate) fn final_error(end: &[u8]) -> Option<String> {
+pub fn final_error(end: &[u8]) -> Option<String> {
     #[derive(Deserialize)]
     struct Line {
         error: serde_json::Value,
@@ -23,6 +23,7 @@ pub(crate) fn final_error(end: &[u8]) -> Option<String> {
     )
 }
 
-pub(crate) fn error_line(message: &str) -> String {
+/// An error, as a line of Ollama's progress.
+pub fn error_line(message: &str) -> String {
     format!("{}\n", json!({"error": message}))
 }

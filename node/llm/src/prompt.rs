@@ -15,16 +15,17 @@ const SAMPLE: usize = 1 << 10;
 
 /// The start of a conversation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Prompt {
+pub struct Prompt {
     system: u32,
     messages: u32,
-    pub(crate) prefixes: Prefixes,
+    /// The hashes of its beginning.
+    pub prefixes: Prefixes,
     /// The hash of `prompt_cache_key`.
-    pub(crate) cache_key: Option<u32>,
+    pub cache_key: Option<u32>,
     /// The request has earlier output of the model, so it is not a first turn.
-    pub(crate) has_output: bool,
+    pub has_output: bool,
     /// The size of the request's body.
-    pub(crate) bytes: u32,
+    pub bytes: u32,
 }
 
 /// Reads a [`Prompt`] from the fields of a request.
@@ -103,7 +104,7 @@ impl Shape {
 
 impl Prompt {
     /// The same for all turns of a conversation; `None` without any text.
-    pub(crate) fn hash(&self) -> Option<u32> {
+    pub fn hash(&self) -> Option<u32> {
         let texts = (self.system | self.messages != 0)
             .then(|| crc32c_append(self.system, &self.messages.to_le_bytes()));
         self.cache_key.or(texts)

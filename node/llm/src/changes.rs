@@ -11,24 +11,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// The largest body that counts as an unload. `ollama stop` sends about 120 bytes.
-pub(crate) const UNLOAD_BYTES_MAX: usize = 4 << 10;
+pub const UNLOAD_BYTES_MAX: usize = 4 << 10;
 
 /// The largest list of uploads that is read: some hundred files.
 const UPLOADS_BYTES_MAX: usize = 64 << 10;
 
 /// The fields of a change, besides its model.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct ChangeFields {
+pub struct ChangeFields {
     /// The name that a copy gets.
-    pub(crate) destination: Option<String>,
+    pub destination: Option<String>,
     /// The digests of the uploads that a creation needs.
-    pub(crate) uploads: BTreeSet<String>,
+    pub uploads: BTreeSet<String>,
     /// It only unloads its model: `keep_alive` is zero, and it has no prompt or messages.
-    pub(crate) is_unload: bool,
+    pub is_unload: bool,
 }
 
 /// `change` is the one that the request's route may make.
-pub(crate) fn read(change: ModelChange, body: &[u8]) -> ChangeFields {
+pub fn read(change: ModelChange, body: &[u8]) -> ChangeFields {
     let mut fields = ChangeFields::default();
     match change {
         ModelChange::Unload => fields.is_unload = is_unload(body),
@@ -53,7 +53,7 @@ pub(crate) fn read(change: ModelChange, body: &[u8]) -> ChangeFields {
 }
 
 /// The path at which a `HEAD` succeeds if a server has an upload.
-pub(crate) fn upload_path(digest: &str) -> String {
+pub fn upload_path(digest: &str) -> String {
     format!("/api/blobs/{digest}")
 }
 

@@ -16,27 +16,33 @@ const FIELD: &str = "model";
 
 /// The fields by which a request is routed.
 #[derive(Debug, Default)]
-pub(crate) struct Fields {
-    pub(crate) model: Option<Arc<str>>,
-    pub(crate) previous: Option<String>,
-    pub(crate) input_file: Option<String>,
+pub struct Fields {
+    /// The model.
+    pub model: Option<Arc<str>>,
+    /// `previous_response_id`.
+    pub previous: Option<String>,
+    /// `input_file_id`.
+    pub input_file: Option<String>,
     /// Ollama's older field for a model, and that of the original in a copy or a creation.
-    pub(crate) name: Option<String>,
-    pub(crate) source: Option<String>,
+    pub name: Option<String>,
+    /// The original in a copy or a creation of a model.
+    pub source: Option<String>,
     /// A creation names files that were uploaded before.
-    pub(crate) has_uploads: bool,
+    pub has_uploads: bool,
     /// Only read from requests that may change a model.
-    pub(crate) change: ChangeFields,
+    pub change: ChangeFields,
     /// Only read from chat requests.
-    pub(crate) prompt: Option<Prompt>,
-    pub(crate) reading: Reading,
+    pub prompt: Option<Prompt>,
+    /// Whether the fields are reliable.
+    pub reading: Reading,
     /// The body is also a form, with a model that may be another one.
-    pub(crate) has_form_model: bool,
+    pub has_form_model: bool,
 }
 
 /// How much of a request the node could read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Reading {
+pub enum Reading {
+    /// It has read all fields.
     #[default]
     Complete,
     /// The body is neither a JSON object nor a multipart form.
@@ -46,7 +52,8 @@ pub(crate) enum Reading {
 }
 
 impl Fields {
-    pub(crate) fn unread(reading: Reading) -> Self {
+    /// No fields, for this reason.
+    pub fn unread(reading: Reading) -> Self {
         Self {
             reading,
             ..Self::default()
@@ -67,7 +74,7 @@ impl Fields {
 }
 
 /// The fields of a body. Any content type but a multipart form is read as JSON, because `curl -d` sends a wrong one.
-pub(crate) fn in_body(content_type: &str, body: &[u8], is_chat: bool) -> Fields {
+pub fn in_body(content_type: &str, body: &[u8], is_chat: bool) -> Fields {
     let essence = content_type.split(';').next().unwrap_or_default().trim();
     let fields = if essence.eq_ignore_ascii_case("multipart/form-data") {
         let model = multipart::only_field(content_type, body, FIELD);
@@ -100,7 +107,7 @@ pub(crate) fn in_body(content_type: &str, body: &[u8], is_chat: bool) -> Fields 
 }
 
 /// The model in a query string, as WebSocket requests send it.
-pub(crate) fn in_query(query: &str) -> Fields {
+pub fn in_query(query: &str) -> Fields {
     let mut models = form_urlencoded::parse(query.as_bytes()).filter(|(name, _)| name == FIELD);
     let model = models.next().map(|(_, model)| shortened(&model));
     if models.next().is_some() {
@@ -113,7 +120,7 @@ pub(crate) fn in_query(query: &str) -> Fields {
 }
 
 /// Whether a query names another model than this one.
-pub(crate) fn other_in_query(query: &str, model: Option<&str>) -> bool {
+pub fn other_in_query(query: &str, model: Option<&str>) -> bool {
     form_urlencoded::parse(query.as_bytes())
         .any(|(name, value)| name.eq_ignore_ascii_case(FIELD) && Some(&*value) != model)
 }

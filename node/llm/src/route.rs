@@ -31,7 +31,7 @@ fn initial(path: &str) -> usize {
 
 /// A request and its row, if it has one.
 #[derive(Clone, Copy)]
-pub(crate) struct Route<'a> {
+pub struct Route<'a> {
     request: &'a request::Parts,
     row: Option<&'static Row>,
     /// The request is spelled as a row for everyone, which saves the slower matcher.
@@ -39,7 +39,8 @@ pub(crate) struct Route<'a> {
 }
 
 impl<'a> Route<'a> {
-    pub(crate) fn of(request: &'a request::Parts, dialect: Dialect) -> Self {
+    /// Looks up a request in the table.
+    pub fn of(request: &'a request::Parts, dialect: Dialect) -> Self {
         let path = request.uri.path();
         let rows = if dialect == Dialect::Plain {
             &ROWS[initial(path)][..]
@@ -60,16 +61,18 @@ impl<'a> Route<'a> {
         }
     }
 
-    pub(crate) fn class(self) -> Option<Class> {
+    /// `None` for a route that the table doesn't have.
+    pub fn class(self) -> Option<Class> {
         Some(self.row?.class)
     }
 
-    pub(crate) fn subject(self) -> Subject {
+    /// The place of its model or stored object.
+    pub fn subject(self) -> Subject {
         self.row.map_or(Subject::Model, |row| row.subject)
     }
 
     /// The change of a model that the request makes, or that it may make, if that is an unload.
-    pub(crate) fn change(self) -> Option<ModelChange> {
+    pub fn change(self) -> Option<ModelChange> {
         let row = self.row?;
         match row.class {
             Class::ChangeModel(change) => Some(change),
@@ -81,19 +84,19 @@ impl<'a> Route<'a> {
     }
 
     /// Whether the path is one of OpenAI's API, with or without a row.
-    pub(crate) fn is_openai(self) -> bool {
+    pub fn is_openai(self) -> bool {
         self.request.uri.path().starts_with("/v1/")
     }
 
     /// For a `GET` of the models, the id of the one that it asks for, if any.
-    pub(crate) fn model_list(self) -> Option<Option<&'a str>> {
+    pub fn model_list(self) -> Option<Option<&'a str>> {
         let id = || self.request.uri.path().splitn(4, '/').nth(3);
         (self.class() == Some(Class::List(List::Models)) && self.request.method == Method::GET)
             .then(|| id().filter(|id| !id.is_empty()))
     }
 
     /// Whether the request may reach a management route.
-    pub(crate) fn is_management(self) -> bool {
+    pub fn is_management(self) -> bool {
         let request::Parts {
             method,
             uri,
@@ -120,14 +123,14 @@ impl<'a> Route<'a> {
     }
 
     /// Whether the request is only for the tenant that owns the server.
-    pub(crate) fn is_for_owner(self) -> bool {
+    pub fn is_for_owner(self) -> bool {
         !self.is_public
             && (self.is_management()
                 || management::lists_objects(&self.request.method, &self.request.uri))
     }
 
     /// Whether the request only reads, or deletes a stored object.
-    pub(crate) fn runs_nothing(self) -> bool {
+    pub fn runs_nothing(self) -> bool {
         match self.request.method {
             Method::GET | Method::HEAD => true,
             Method::DELETE => self.subject() == Subject::Object,
@@ -136,12 +139,12 @@ impl<'a> Route<'a> {
     }
 
     /// Whether the request changes a stored object, so that it needs no model.
-    pub(crate) fn changes_object(self) -> bool {
+    pub fn changes_object(self) -> bool {
         self.class() == Some(Class::Change) && self.subject() == Subject::Object
     }
 
     /// Whether the request may use or change other models than its own: a batch names them in a file, and a copy in other fields.
-    pub(crate) fn hides_models(self) -> bool {
+    pub fn hides_models(self) -> bool {
         let runs_its_model = self.is_public
             && self.class() == Some(Class::Run)
             && self.subject() == Subject::Conversation;
@@ -158,7 +161,7 @@ impl<'a> Route<'a> {
     }
 
     /// The model that the request names, in any field of its API.
-    pub(crate) fn model(self, fields: &Fields) -> Option<Arc<str>> {
+    pub fn model(self, fields: &Fields) -> Option<Arc<str>> {
         let other = match self.subject() {
             Subject::Installed => fields.name.as_deref().or(fields.source.as_deref()),
             Subject::Base if let Some(base) = self.base(fields) => return Some(base.into()),
@@ -169,7 +172,7 @@ impl<'a> Route<'a> {
     }
 
     /// The installed model that a new one is made from. Uploads come first, because a server can pull a base that it lacks.
-    pub(crate) fn base(self, fields: &Fields) -> Option<&str> {
+    pub fn base(self, fields: &Fields) -> Option<&str> {
         fields
             .source
             .as_deref()
@@ -177,7 +180,7 @@ impl<'a> Route<'a> {
     }
 
     /// A path whose `GET` succeeds at the servers that have this route, if only some kinds of server may have it.
-    pub(crate) fn server_test(self) -> Option<&'a str> {
+    pub fn server_test(self) -> Option<&'a str> {
         let row = self.row?;
         let is_read =
             matches!(row.class, Class::Read | Class::List(_)) && row.subject == Subject::Model;
@@ -189,7 +192,7 @@ impl<'a> Route<'a> {
     }
 
     /// Whether no server finds a model in a request in which [`Self::model`] finds none.
-    pub(crate) fn lacks_model(self, fields: &Fields) -> bool {
+    pub fn lacks_model(self, fields: &Fields) -> bool {
         match fields.reading {
             Reading::Complete => !fields.has_form_model,
             Reading::OtherFormat => !self.is_openai() && self.class() != Some(Class::Run),
@@ -198,7 +201,7 @@ impl<'a> Route<'a> {
     }
 
     /// The path of the stored object that the request continues.
-    pub(crate) fn object(self, fields: Option<&Fields>) -> Option<String> {
+    pub fn object(self, fields: Option<&Fields>) -> Option<String> {
         match self.subject() {
             Subject::Object => Some(object::in_path(self.request.uri.path()).to_owned()),
             Subject::InputFile => object::with_id("files", fields?.input_file.as_deref()?),
@@ -207,7 +210,7 @@ impl<'a> Route<'a> {
     }
 
     /// Whether the request is so cheap that it may bypass the slots (C-API-4).
-    pub(crate) fn is_unslotted(self, has_body: bool) -> bool {
+    pub fn is_unslotted(self, has_body: bool) -> bool {
         let is_small = || {
             let length = self.request.headers.get(CONTENT_LENGTH);
             let length = length.and_then(|value| value.to_str().ok()?.parse::<u64>().ok());

@@ -14,7 +14,7 @@ const HASHED_MAX: usize = SIZES[SIZES.len() - 1];
 
 /// Hashes the start of a sequence of texts.
 #[derive(Debug, Default)]
-pub(crate) struct PrefixHasher {
+pub struct PrefixHasher {
     bytes: usize,
     hash: u32,
     /// The hash after each [`STEP`].
@@ -22,7 +22,8 @@ pub(crate) struct PrefixHasher {
 }
 
 impl PrefixHasher {
-    pub(crate) fn add(&mut self, mut text: &[u8]) {
+    /// Appends text.
+    pub fn add(&mut self, mut text: &[u8]) {
         while !text.is_empty() && self.bytes < HASHED_MAX {
             let (now, later) = text.split_at(text.len().min(STEP - self.bytes % STEP));
             self.hash = crc32c_append(self.hash, now);
@@ -42,10 +43,11 @@ impl PrefixHasher {
 
 /// The hash of each of the [`SIZES`] that a prompt has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Prefixes([Option<u32>; SIZES.len()]);
+pub struct Prefixes([Option<u32>; SIZES.len()]);
 
 impl Prefixes {
-    pub(crate) fn new(system: &PrefixHasher, messages: &PrefixHasher) -> Self {
+    /// The hashes of a system prompt that is followed by messages.
+    pub fn new(system: &PrefixHasher, messages: &PrefixHasher) -> Self {
         Self(SIZES.map(|size| {
             system.hash_of(size).or_else(|| {
                 let rest = messages.hash_of(size - system.bytes)?;
@@ -55,7 +57,7 @@ impl Prefixes {
     }
 
     /// The size and the hash of each.
-    pub(crate) fn longest_first(self) -> impl Iterator<Item = (u32, u32)> {
+    pub fn longest_first(self) -> impl Iterator<Item = (u32, u32)> {
         let all = SIZES.into_iter().zip(self.0).rev();
         all.filter_map(|(size, hash)| Some((size as u32, hash?)))
     }

@@ -1,0 +1,37 @@
+//! Everything that Pontoon knows about the APIs of LLM servers. Pure.
+//!
+//! The [`table`] has a row for each endpoint. A [`route`] is the row of one request, and [`management`] recognizes the owner's routes
+//! in any spelling. [`fields`] reads a request's model, its stored [`object`] and its [`prompt`]. [`lists`], [`progress`],
+//! [`events`] and [`tokens`] read responses.
+
+mod changes;
+mod events;
+mod fields;
+mod lists;
+mod management;
+mod multipart;
+mod nesting;
+mod object;
+mod prefix;
+mod progress;
+mod prompt;
+mod route;
+mod table;
+mod tokens;
+
+pub use changes::{ChangeFields, UNLOAD_BYTES_MAX, read as read_change, upload_path};
+pub use events::ErrorEvent;
+pub use fields::{
+    Fields, Reading, in_body as fields_in_body, in_query as fields_in_query,
+    other_in_query as other_fields_in_query,
+};
+pub use lists::{
+    MODELS, canonical as canonical_model, has_alias, names as listed_names, ollama_entries,
+    ollama_list,
+};
+pub use prefix::{PrefixHasher, Prefixes};
+pub use progress::{error_line, final_error, has_success};
+pub use prompt::Prompt;
+pub use route::Route;
+pub use table::{Class, List, ModelChange, Subject};
+pub use tokens::{Report, TokenReader, Tokens};
