@@ -13,13 +13,11 @@
 //! | [`peer`] | connections between nodes |
 //! | [`telemetry`] | the access log, counters and recent events |
 //! | `outcome` | whether a call has failed, and whose fault that was |
-//! | [`auth`] | credentials, and the callers behind them |
 //! | [`tunnel`], [`relay`] | one running tunnel, and those that pass through this node |
 //! | [`health`] | failing and stalled workers |
 //! | [`io`] | buffers, windows and wrappers of byte streams |
 
 pub mod admission;
-pub mod auth;
 pub mod balance;
 pub mod call;
 pub mod health;

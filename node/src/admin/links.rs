@@ -4,14 +4,14 @@
 use super::access::{Caller, bearer};
 use super::write::check_subject;
 use super::{Context, GROUP_WAIT, socket};
+use pontoon_auth::{
+    LIFETIME_DEFAULT, LIFETIME_MAX, LinkBase, NODE_KEY_HASH, SUBJECT_MAX, SessionToken,
+};
 use pontoon_net::{clock, random};
 use pontoon_proto::admin as pb;
 use pontoon_proto::head;
 use pontoon_proto::id::FunctionId;
 use pontoon_proto::key::{self, KeyClass};
-use pontoon_proxy::auth::session_token::{
-    LIFETIME_DEFAULT, LIFETIME_MAX, LinkBase, NODE_KEY_HASH, SUBJECT_MAX, SessionToken,
-};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::acme::Issued;
 use pontoon_raft::catalog::command::{Command, Key, KeyKind, Role, TokenSecret};

@@ -65,6 +65,7 @@ pub use socket::Socket;
 pub(crate) use state::{State, kind_of_failures};
 
 use futures::future::BoxFuture;
+use pontoon_auth::KeyUses;
 use pontoon_net::drain::DrainControl;
 use pontoon_net::grpc::Server;
 use pontoon_net::socket::TcpListener;
@@ -72,7 +73,6 @@ use pontoon_net::tls::accept::{self, ClientAuth, Port};
 use pontoon_proto::admin::admin_server::AdminServer;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::RequestId;
-use pontoon_proxy::auth::key_uses::KeyUses;
 use pontoon_proxy::peer::{ClosesHandler, DiagnoseHandler, EndCallsHandler, Peers};
 use pontoon_raft::cluster::Cluster;
 use service::Service;
@@ -140,7 +140,7 @@ pub struct Context {
     /// Whether identity providers may use plaintext beyond loopback.
     pub clear_text: bool,
     /// The address of links; `None` without `clients.function_domain`.
-    pub link_base: Option<pontoon_proxy::auth::session_token::LinkBase>,
+    pub link_base: Option<pontoon_auth::LinkBase>,
     /// How clients reach the nodes.
     pub access: ClientAccess,
     /// This node's TLS towards clients.

@@ -7,7 +7,6 @@ use super::write::{atomic, unknown};
 use pontoon_net::external::ExternalServer;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{FunctionId, TenantId};
-use pontoon_proxy::auth::oidc;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command, Restrictions, SigningKeys, TrustedParty};
 use tonic::{Response, Status};
@@ -86,7 +85,7 @@ impl Context {
             .await?;
         let mut trust = view(&catalog, &party, tenant);
         if request.trusted && !trust.issuer.is_empty() {
-            let reached = oidc::reach(
+            let reached = pontoon_auth::reach_issuer(
                 &trust.issuer,
                 &catalog.trust_rules(&party).keys,
                 self.clear_text,
@@ -122,7 +121,7 @@ pub(super) fn signing_keys(
         (uri, "") => ExternalServer::parse(uri, clear_text)
             .map(|_| SigningKeys::Uri(uri.to_owned()))
             .map_err(|why| format!("the URL of the JWK Set {why}")),
-        ("", set) => oidc::public_keys(set)
+        ("", set) => pontoon_auth::public_keys(set)
             .map(|set| SigningKeys::Jwks(set.into()))
             .map_err(|why| format!("the key file {why}")),
         _ => Err("give the URL of a JWK Set or the set itself, not both".to_owned()),

@@ -10,13 +10,13 @@ use crate::ops::overview::{
     FunctionFacts, NodeFacts, Overview, VERSIONS_MAX, VersionFacts, WORKERS_MAX, WorkerFacts,
 };
 use crate::ops::ready::{DirectoryFacts, Facts, GroupFacts};
+use pontoon_auth::Expiry;
 use pontoon_net::clock;
 use pontoon_net::drain::{DrainControl, Draining, Stage};
 use pontoon_net::metrics::Histogram;
 use pontoon_net::tls::Certificate;
 use pontoon_proto::id::{NodeId, VersionId};
 use pontoon_proto::peer::{NodeState, node_state};
-use pontoon_proxy::auth::nvcf::Expiry;
 use pontoon_proxy::call::CatalogReplica as _;
 use pontoon_proxy::peer::{Counted, Peers};
 use pontoon_proxy::telemetry::traffic::function_labels;

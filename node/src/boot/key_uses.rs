@@ -1,8 +1,8 @@
 //! Periodically records in the catalog when each API key was last used.
 
+use pontoon_auth::KeyUses;
 use pontoon_net::clock;
 use pontoon_proto::id::KeyId;
-use pontoon_proxy::auth::key_uses::KeyUses;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command, KeyTimes};
 use pontoon_raft::cluster::Cluster;

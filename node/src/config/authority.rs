@@ -2,8 +2,8 @@
 
 use super::raw::Raw;
 use super::{ConfigError, bad};
+pub(super) use pontoon_auth::AuthoritySettings as Settings;
 use pontoon_net::external::ExternalServer;
-pub(super) use pontoon_proxy::auth::nvcf::Settings;
 use std::time::Duration;
 
 /// The endpoint and the credential file must both be set, or neither.

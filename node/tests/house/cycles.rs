@@ -13,6 +13,7 @@ const PACKAGES: &[&str] = &[
     "node/sim/src",
     "node/netem/src",
     "node/llm/src",
+    "node/auth/src",
     "node/proxy/src",
     "node/sidecar/src",
     "node/ctl/src",

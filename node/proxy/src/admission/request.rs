@@ -2,9 +2,9 @@
 //! is the input of admission, of opening a session, and of the balancer.
 
 use super::{WaitLimits, route};
-use crate::auth::identity::SessionScope;
 use crate::health::Model;
 use crate::tunnel::CallKind;
+use pontoon_auth::SessionScope;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId, WorkerId};

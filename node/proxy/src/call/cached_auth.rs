@@ -2,7 +2,7 @@
 
 use super::select::admit::CallSettings;
 use super::select::function::Destination;
-use crate::auth::identity::{self, Caller, KeyValidation};
+use pontoon_auth::{Caller, KeyValidation};
 use pontoon_proto::head::Head;
 use pontoon_proto::id::{FunctionId, VersionId};
 use pontoon_raft::catalog::Catalog;
@@ -63,7 +63,8 @@ impl CachedAuth {
         unix_now: u64,
     ) -> Option<Self> {
         let credential = head.credential.ok()?;
-        let KeyValidation::Caller(caller) = identity::validate_key(catalog, credential, unix_now)
+        let KeyValidation::Caller(caller) =
+            pontoon_auth::validate_key(catalog, credential, unix_now)
         else {
             return None;
         };
@@ -175,7 +176,8 @@ mod tests {
         let said = headers(&key, &function.to_string());
         let head = Head::read(&said);
         let (target, terms) = {
-            let KeyValidation::Caller(caller) = identity::validate_key(&catalog, &key, 99) else {
+            let KeyValidation::Caller(caller) = pontoon_auth::validate_key(&catalog, &key, 99)
+            else {
                 panic!("a valid key");
             };
             (

@@ -1,10 +1,10 @@
 //! A registry of the calls in flight at a node, so that an operator can find and end those of a key or user (O-END-1).
 //! The calls of a revoked key or a silent client are ended in the same way.
 
-use crate::auth::identity::Caller;
 use crate::tunnel::{Hold, TunnelState};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use pontoon_auth::Caller;
 use pontoon_proto::id::{FunctionId, KeyId, RequestId, TenantId, WorkerId};
 use pontoon_proto::peer::{CallInFlight, EndCallsReply, EndCallsRequest};
 use pontoon_raft::catalog::Catalog;

@@ -1,8 +1,8 @@
 //! The results with which a step ends a call before it is forwarded. [`super::progress`] turns them into responses.
 
-use crate::auth::oidc::Rejected;
 use bytes::Bytes;
 use http::Response;
+use pontoon_auth::Rejected;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{KeyId, RequestId};
 

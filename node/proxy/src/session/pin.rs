@@ -9,7 +9,7 @@
 //!    └──────forget──────┘   a failed open is not cached
 //! ```
 
-use crate::auth::identity::SessionScope;
+use pontoon_auth::SessionScope;
 use pontoon_proto::id::{FunctionId, RequestId, TenantId, VersionId};
 use pontoon_raft::directory::command::Owner;
 use std::collections::BTreeMap;

@@ -1,9 +1,9 @@
 //! The traits through which calls open, resume and end sessions. Tests of `call` implement them without a cluster.
 
 use crate::admission::CallRequest;
-use crate::auth::identity::SessionScope;
 use crate::tunnel::{CallKind, WorkerStream};
 use crate::upstream::Purpose;
+use pontoon_auth::SessionScope;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RequestId, VersionId};
 use pontoon_raft::directory::Directory;

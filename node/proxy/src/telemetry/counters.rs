@@ -3,7 +3,7 @@
 
 use super::close::CloseReason;
 use super::traffic::Traffic;
-use crate::auth::key_uses::KeyUses;
+use pontoon_auth::KeyUses;
 
 use pontoon_net::metrics::{Counter, Gauge, Histogram, PREFIX, header, sample};
 use pontoon_proto::fault::Fault;

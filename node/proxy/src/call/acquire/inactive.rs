@@ -2,11 +2,11 @@
 
 use super::locate::Lookup;
 use super::request;
-use crate::auth::identity::Caller;
 use crate::call::Call;
 use crate::call::connection::Pinned;
 use crate::call::select::admit::CallSettings;
 use crate::session::{Relation, SessionService};
+use pontoon_auth::Caller;
 use pontoon_proto::head::Wanted;
 use pontoon_proto::id::RequestId;
 

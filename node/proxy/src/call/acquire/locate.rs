@@ -14,7 +14,6 @@
 //! ```
 
 use crate::admission::CallRequest;
-use crate::auth::identity::Caller;
 use crate::balance::Assignment;
 use crate::call::connection::{Connection, Failed, Joining, Pinned, SessionHold};
 use crate::call::context::Context;
@@ -28,6 +27,7 @@ use crate::upstream::Purpose;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
 use http::Method;
+use pontoon_auth::Caller;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{Head, Wanted};
 use pontoon_proto::id::{RequestId, VersionId};

@@ -3,7 +3,6 @@
 use super::locate::Lookup;
 use super::wanted;
 use crate::admission::{CallRequest, Eligible, WaitLimits};
-use crate::auth::identity::Caller;
 use crate::call::Call;
 use crate::call::rewrite::{forwarded, request_head};
 use crate::call::select::admit::{self, CallSettings};
@@ -12,6 +11,7 @@ use crate::session::SessionService;
 use crate::session::pin::Key;
 use crate::tunnel::CallKind;
 use http::header::ORIGIN;
+use pontoon_auth::Caller;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{Dialect, Head, Wanted};
 use tokio::time::Instant;

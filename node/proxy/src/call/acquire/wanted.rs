@@ -1,11 +1,11 @@
 //! Decides which session a call asks for (C-RID-5): the token's session, `nvcf-reqid`, the session header, the name, the cookie
 //! or the pin. [`super::locate`] then finds it. Also decides whether the call ends that session. Pure.
 
-use crate::auth::identity::Caller;
-use crate::auth::session_token::TokenSession;
 use crate::call::rewrite::envelope;
 use crate::call::select::admit::CallSettings;
 use http::{Method, request};
+use pontoon_auth::Caller;
+use pontoon_auth::TokenSession;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{self, Head, SESSION_NAME_MAX, Wanted};
 use pontoon_proto::id::RequestId;

@@ -4,13 +4,12 @@
 //! The local catalog replica is enough to accept a credential. An unknown credential is looked up with a linearizable read,
 //! which all concurrent callers share (H-7).
 
-use crate::auth::identity;
-use crate::auth::identity::{Caller, KeyValidation};
-use crate::auth::nvcf::Authority;
-use crate::auth::oidc::{Claims, Rejected, Signer};
-use crate::auth::session_token::Unverified;
 use crate::call::context::Context;
 use crate::session::SessionService;
+use pontoon_auth::Authority;
+use pontoon_auth::Unverified;
+use pontoon_auth::{Caller, KeyValidation};
+use pontoon_auth::{Claims, Rejected, Signer};
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Head;
@@ -119,7 +118,7 @@ pub(crate) async fn by_session_token<J: SessionService>(
 async fn by_key<J: SessionService>(cx: &Context<J>, key: &str) -> Result<Caller, Rejected> {
     let now = clock::unix_seconds();
     let judged = known(cx, |catalog| {
-        match identity::validate_key(catalog, key, now) {
+        match pontoon_auth::validate_key(catalog, key, now) {
             KeyValidation::Caller(caller) => Some(Ok(caller)),
             KeyValidation::Rejected(rejected) => Some(Err(rejected)),
             KeyValidation::Unknown => None,

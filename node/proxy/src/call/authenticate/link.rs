@@ -2,14 +2,13 @@
 //! the responses.
 
 use super::credential::by_session_token;
-use crate::auth::identity::Caller;
-use crate::auth::oidc::Rejected;
-use crate::auth::sign_in;
 use crate::call::Call;
 use crate::call::select::{browser, host};
 use crate::session::SessionService;
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use pontoon_auth::Caller;
+use pontoon_auth::Rejected;
 use pontoon_proto::cookies;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::FunctionId;
@@ -24,7 +23,7 @@ fn function_of_host<J: SessionService>(call: &Call<'_, J>) -> Option<FunctionId>
 /// The token in the URL, if the request opens a link.
 pub(crate) fn token<'a, J: SessionService>(call: &Call<'a, J>) -> Option<&'a str> {
     call.cx.function_domain.as_ref()?;
-    let token = sign_in::token(&call.parts.uri)?;
+    let token = pontoon_auth::link_token(&call.parts.uri)?;
     function_of_host(call).map(|_| token)
 }
 
@@ -40,7 +39,7 @@ pub(crate) async fn open<J: SessionService>(
     let (caller, expires_unix) = verify_for_host(call, token).await?;
     Ok((
         caller,
-        sign_in::redirect(&call.parts.uri, token, expires_unix)?,
+        pontoon_auth::sign_in_redirect(&call.parts.uri, token, expires_unix)?,
     ))
 }
 
@@ -83,6 +82,6 @@ pub(crate) fn explain_to_browser<J: SessionService>(
         && browser::is_navigation(call.parts)
         && function_of_host(call).is_some()
     {
-        sign_in::explain(response);
+        pontoon_auth::explain_sign_in(response);
     }
 }

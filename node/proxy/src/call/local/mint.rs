@@ -1,9 +1,5 @@
 //! `POST /.pontoon/tokens`: a backend mints a session token with its key (C-TOK-1).
 
-use crate::auth::identity::Caller;
-use crate::auth::session_token::{
-    LIFETIME_DEFAULT, LIFETIME_MAX, SUBJECT_MAX, SessionToken, TokenSession,
-};
 use crate::call::acquire::wanted;
 use crate::call::body::buffer::{self, Limits};
 use crate::call::exchange::Exchange;
@@ -14,6 +10,8 @@ use crate::session::SessionService;
 use crate::telemetry::access_log::AccessLog;
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use pontoon_auth::Caller;
+use pontoon_auth::{LIFETIME_DEFAULT, LIFETIME_MAX, SUBJECT_MAX, SessionToken, TokenSession};
 use pontoon_net::{clock, random};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head;

@@ -1,10 +1,10 @@
 //! A node's memory of what workers have responded, and its limit on each user's lookups. Nothing of it is replicated.
 
-use crate::auth::identity::Caller;
-use crate::auth::recent::{Hash, Recent};
 use crate::call::body::buffer_budget::User;
 use aws_lc_rs::digest::{Context, SHA256};
 use parking_lot::Mutex;
+use pontoon_auth::Caller;
+use pontoon_auth::{Hash, Recent};
 use pontoon_net::clock;
 use pontoon_proto::id::{FunctionId, VersionId, WorkerId};
 use pontoon_raft::catalog::base_name;

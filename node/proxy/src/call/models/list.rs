@@ -2,12 +2,12 @@
 
 use super::plan::Uses;
 use super::resolve::{self, callable, claimants, versions};
-use crate::auth::identity::Caller;
 use crate::call::local;
 use crate::call::select::function_name;
 use crate::call::stop::CallError;
 use bytes::Bytes;
 use http::{Response, StatusCode, request};
+use pontoon_auth::Caller;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::FunctionId;
 use pontoon_raft::catalog::command::{Function, Version, VersionState};

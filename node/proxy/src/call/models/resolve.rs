@@ -2,8 +2,8 @@
 //! Pure.
 
 use super::plan::Uses;
-use crate::auth::identity::Caller;
 use crate::call::select::function_name;
+use pontoon_auth::Caller;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{FunctionId, TenantId};
 use pontoon_raft::catalog::command::{Api, Function, Version, VersionState};

@@ -1,9 +1,9 @@
 //! Builds the identity headers, which tell a worker the caller, function, version and region of a call (C-FWD-3).
 
 use super::headers::value;
-use crate::auth::identity::Caller;
 use crate::call::select::admit::CallSettings;
 use http::{HeaderName, HeaderValue};
+use pontoon_auth::Caller;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 
 /// The names of the identity headers. A client's own values for them are removed.

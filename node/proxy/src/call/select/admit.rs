@@ -4,7 +4,7 @@
 
 use super::interface;
 use super::interface::Interfaces;
-use crate::auth::identity::Caller;
+use pontoon_auth::Caller;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Head;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};

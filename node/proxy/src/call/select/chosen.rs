@@ -1,11 +1,11 @@
 //! Resolves `x-pontoon-worker`, with which the owner of a function sends a stateless call to one of its workers (C-ANY-12).
 
 use super::admit::CallSettings;
-use crate::auth::identity::Caller;
 use crate::call::Call;
 use crate::call::stop::{CallError, Reason};
 use crate::session::SessionService;
 use http::HeaderMap;
+use pontoon_auth::Caller;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::WORKER;
 use pontoon_proto::id::WorkerId;

@@ -2,10 +2,10 @@
 //! recognizes the paths that the node serves itself: the model list and token minting. Pure.
 
 use super::{admit, host};
-use crate::auth::identity::Caller;
 use crate::call::models::resolve;
 use http::header::CONTENT_TYPE;
 use http::{Method, request};
+use pontoon_auth::Caller;
 use pontoon_llm::Route;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{Dialect, Head};

@@ -1,7 +1,7 @@
 //! Resolves the name, alias or host label of a function to its id, among the functions that a caller may call (C-FUN). Pure.
 
 use super::admit;
-use crate::auth::identity::Caller;
+use pontoon_auth::Caller;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::FunctionId;
 use pontoon_raft::catalog::Catalog;

@@ -2,7 +2,7 @@
 //! *authority*) validates.
 
 use super::world::{F, NEW, Plan, V, World};
-use crate::auth::nvcf::{self, Authority};
+use pontoon_auth::Authority;
 use pontoon_net::external::ExternalServer;
 use pontoon_raft::catalog::command::TrustedParty;
 use pontoon_testing::{Algorithm, AuthorityServer, Issuer, SigningKey};
@@ -64,7 +64,7 @@ async fn c_key_4_another_systems_credential_calls_for_the_tenant_that_trusts_its
     server.know("nvapi-eve", Ok(("nca-2", "eve")));
     let token = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(token.path(), "of-the-node").unwrap();
-    let authority = Authority::new(nvcf::Settings {
+    let authority = Authority::new(pontoon_auth::AuthoritySettings {
         endpoint: ExternalServer::parse(&server.url, false).unwrap(),
         credential_file: token.path().to_owned(),
         timeout: Duration::from_secs(5),

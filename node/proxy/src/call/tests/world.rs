@@ -3,8 +3,6 @@
 use super::super::context::{CatalogReplica, Context};
 use super::worker::{self, Seen};
 use crate::admission::CallRequest;
-use crate::auth::nvcf::Authority;
-use crate::auth::oidc::Tokens;
 use crate::balance::{Assignment, Balance};
 use crate::call::Limits;
 use crate::call::rewrite::headers::CookiePolicy;
@@ -20,6 +18,8 @@ use futures::future::BoxFuture;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use http::{HeaderMap, Request, Response};
+use pontoon_auth::Authority;
+use pontoon_auth::Tokens;
 use pontoon_net::cores::Cores;
 use pontoon_net::drain::Drain;
 use pontoon_net::socket::TcpStream;

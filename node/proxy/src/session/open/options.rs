@@ -1,7 +1,7 @@
 //! Builds the `OpenOptions` with which a new session is proposed to its directory: its owner, name, sharing and signing key.
 
 use crate::admission::CallRequest;
-use crate::auth::identity::SessionScope;
+use pontoon_auth::SessionScope;
 use pontoon_net::random;
 use pontoon_proto::id::{RegionId, VersionId};
 use pontoon_raft::catalog::Catalog;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::mem;
 
 /// The cache key: a SHA-256 of the request.
-pub(crate) type Hash = [u8; 32];
+pub type Hash = [u8; 32];
 
 /// A cache of the most recently used values. It retains at least half of its size, and at most all of it.
-pub(crate) struct Recent<V> {
+pub struct Recent<V> {
     young: BTreeMap<Hash, V>,
     /// The previous generation, which is dropped when `young` is full.
     old: BTreeMap<Hash, V>,
@@ -16,7 +16,7 @@ pub(crate) struct Recent<V> {
 
 impl<V> Recent<V> {
     /// A cache of at most `size` values.
-    pub(crate) fn new(size: usize) -> Self {
+    pub fn new(size: usize) -> Self {
         Self {
             young: BTreeMap::new(),
             old: BTreeMap::new(),
@@ -25,7 +25,7 @@ impl<V> Recent<V> {
     }
 
     /// Returns a cached value, and marks it as recently used.
-    pub(crate) fn get(&mut self, key: &Hash) -> Option<&V> {
+    pub fn get(&mut self, key: &Hash) -> Option<&V> {
         if let Some(value) = self.old.remove(key) {
             self.put(*key, value);
         }
@@ -33,7 +33,7 @@ impl<V> Recent<V> {
     }
 
     /// Inserts or replaces a value.
-    pub(crate) fn put(&mut self, key: Hash, value: V) {
+    pub fn put(&mut self, key: Hash, value: V) {
         if self.young.len() >= self.half && !self.young.contains_key(&key) {
             self.old = mem::take(&mut self.young);
         }

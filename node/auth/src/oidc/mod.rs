@@ -9,7 +9,7 @@ mod provider;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use claims::Claims;
+pub use claims::Claims;
 pub use keys::public_keys;
 
 use super::recent::Recent;
@@ -44,27 +44,31 @@ pub async fn reach(issuer: &str, keys: &SigningKeys, clear_text: bool) -> Result
 
 /// A credential that was not accepted: the client's error, and the reason for the log. The reason never quotes the credential.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Rejected {
-    pub(crate) fault: Fault,
-    pub(crate) reason: Option<&'static str>,
+pub struct Rejected {
+    /// The client's error.
+    pub fault: Fault,
+    /// The reason for the log.
+    pub reason: Option<&'static str>,
     /// The credential is this key, which has expired. Its holder may know that.
-    pub(crate) expired_key: Option<KeyId>,
+    pub expired_key: Option<KeyId>,
 }
 
 impl Rejected {
     /// The credential is certainly invalid.
-    pub(crate) fn invalid(reason: &'static str) -> Self {
+    pub fn invalid(reason: &'static str) -> Self {
         Self::because(Fault::InvalidCredential, reason)
     }
 
-    pub(crate) fn because(fault: Fault, reason: &'static str) -> Self {
+    /// A rejection with a reason for the log.
+    pub fn because(fault: Fault, reason: &'static str) -> Self {
         Self {
             reason: Some(reason),
             ..fault.into()
         }
     }
 
-    pub(crate) fn expired(key: KeyId) -> Self {
+    /// The credential is a key that has expired.
+    pub fn expired(key: KeyId) -> Self {
         Self {
             expired_key: Some(key),
             ..Self::invalid("expired key")
@@ -84,10 +88,13 @@ impl From<Fault> for Rejected {
 
 /// The trust for which a token is verified.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Signer<'a> {
-    pub(crate) issuer: &'a str,
-    pub(crate) audience: &'a str,
-    pub(crate) keys: &'a SigningKeys,
+pub struct Signer<'a> {
+    /// The token's `iss` claim.
+    pub issuer: &'a str,
+    /// The token's `aud` claim.
+    pub audience: &'a str,
+    /// The source of the issuer's signing keys.
+    pub keys: &'a SigningKeys,
 }
 
 /// An issuer, and the audience of the trust if that has keys of its own. Such keys verify no other trust's tokens: many
@@ -125,7 +132,7 @@ impl Tokens {
     /// # Errors
     ///
     /// `InvalidCredential` if it is certainly invalid, `Unchecked` if its key is unknown and the provider is unavailable.
-    pub(crate) async fn verify(&self, signer: Signer<'_>, token: &str) -> Result<(), Rejected> {
+    pub async fn verify(&self, signer: Signer<'_>, token: &str) -> Result<(), Rejected> {
         let provider = self.provider(signer);
         let came = clock::now();
         let mut fetched = None;

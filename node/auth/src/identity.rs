@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 /// An authenticated caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Caller {
+pub struct Caller {
     /// The tenant that the caller acts for.
     pub tenant: TenantId,
     /// Its identity as the owner of private sessions.
@@ -55,7 +55,7 @@ enum Credential {
 
 /// The result of validating a key against this replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum KeyValidation {
+pub enum KeyValidation {
     /// The key is valid.
     Caller(Caller),
     /// The key is definitely rejected: malformed, revoked, expired, or not a client key.
@@ -66,7 +66,7 @@ pub(crate) enum KeyValidation {
 
 impl Caller {
     /// The holder of an identity provider's token that a tenant trusts.
-    pub(crate) fn with_token(
+    pub fn with_token(
         tenant: TenantId,
         signer: Signer<'_>,
         subject: &str,
@@ -92,7 +92,7 @@ impl Caller {
     }
 
     /// A caller that the authority has approved, and whose account a tenant trusts.
-    pub(crate) fn approved(
+    pub fn approved(
         tenant: TenantId,
         approval: Arc<Approval>,
         rules: Arc<TrustRules>,
@@ -111,7 +111,7 @@ impl Caller {
     }
 
     /// The holder of a session token with a valid signature. `key` has minted it, unless the bootstrap admin token has.
-    pub(crate) fn with_session_token(
+    pub fn with_session_token(
         catalog: &Catalog,
         token: SessionToken,
         key: Option<&Arc<Key>>,
@@ -164,7 +164,7 @@ impl Caller {
     }
 
     /// Whether this credential covers a version of the function that it may invoke.
-    pub(crate) fn may_run(&self, version: VersionId) -> bool {
+    pub fn may_run(&self, version: VersionId) -> bool {
         match &self.credential {
             Credential::Key(_) | Credential::Token(..) | Credential::Session(..) => true,
             Credential::Approved(approval, _) => approval.versions.contains(&version),
@@ -172,19 +172,19 @@ impl Caller {
     }
 
     /// Whether it also covers versions that are added later.
-    pub(crate) fn may_run_any(&self) -> bool {
+    pub fn may_run_any(&self) -> bool {
         !matches!(self.credential, Credential::Approved(..))
     }
 
     /// Whether this credential's scope covers a function. Does not check that the function exists, or that the tenant may
     /// call it.
-    pub(crate) fn may_invoke(&self, function: FunctionId) -> bool {
+    pub fn may_invoke(&self, function: FunctionId) -> bool {
         self.scope()
             .is_some_and(|functions| covers(functions, function))
     }
 
     /// The function, if this credential is explicitly limited to one.
-    pub(crate) fn only_function(&self) -> Option<FunctionId> {
+    pub fn only_function(&self) -> Option<FunctionId> {
         let (first, rest) = self.scope()?.split_first()?;
         rest.iter().all(|other| other == first).then_some(*first)
     }
@@ -204,7 +204,7 @@ impl Caller {
     }
 
     /// The session token, if that is the credential.
-    pub(crate) fn session_token(&self) -> Option<&SessionToken> {
+    pub fn session_token(&self) -> Option<&SessionToken> {
         match &self.credential {
             Credential::Session(token, _) => Some(token),
             _ => None,
@@ -212,12 +212,12 @@ impl Caller {
     }
 
     /// The only session that the caller may use, if its token names one.
-    pub(crate) fn granted_session(&self) -> Option<&TokenSession> {
+    pub fn granted_session(&self) -> Option<&TokenSession> {
         self.session_token()?.session.as_ref()
     }
 
     /// The sessions that it may use.
-    pub(crate) fn reach(&self) -> SessionScope {
+    pub fn reach(&self) -> SessionScope {
         match &self.credential {
             Credential::Session(token, _) if token.session.is_none() => SessionScope::Subject,
             Credential::Session(_, minter) => SessionScope::Granted(*minter),
@@ -226,7 +226,7 @@ impl Caller {
     }
 
     /// The id prefix of the session that all calls with this key share; `None` unless the key has a single session.
-    pub(crate) fn shares(
+    pub fn shares(
         &self,
         catalog: &Catalog,
         function: FunctionId,
@@ -250,7 +250,7 @@ impl Caller {
     }
 
     /// The id prefix of the session that replaces these ended ones for this caller.
-    pub(crate) fn successor_of(&self, ended: &[RequestId]) -> Option<[u8; 6]> {
+    pub fn successor_of(&self, ended: &[RequestId]) -> Option<[u8; 6]> {
         let mut hash = Context::new(&SHA256);
         hash.update(&self.owner.0);
         hash.update(&ended.iter().min()?.to_bytes());
@@ -258,7 +258,7 @@ impl Caller {
     }
 
     /// The key's id, if the credential is a key.
-    pub(crate) fn key(&self) -> Option<KeyId> {
+    pub fn key(&self) -> Option<KeyId> {
         match &self.credential {
             Credential::Key(key) => Some(key.id),
             Credential::Token(..) | Credential::Approved(..) | Credential::Session(..) => None,
@@ -266,22 +266,22 @@ impl Caller {
     }
 
     /// The key that its calls are billed to: its own, or the one that has minted its session token.
-    pub(crate) fn billed_key(&self) -> Option<KeyId> {
+    pub fn billed_key(&self) -> Option<KeyId> {
         self.key().or_else(|| self.session_token()?.key)
     }
 
     /// A hash that is equal for the credentials of one user.
-    pub(crate) fn user_id(&self) -> u64 {
+    pub fn user_id(&self) -> u64 {
         (u128::from_le_bytes(self.owner.0) ^ self.tenant.0.as_u128()) as u64
     }
 
     /// Its name for operators; see [`user_name`].
-    pub(crate) fn user(&self) -> String {
+    pub fn user(&self) -> String {
         user_name(self.subject(), self.billed_key())
     }
 
     /// Its credential, as the directory records it with a new session.
-    pub(crate) fn recorded(&self) -> directory::Credential {
+    pub fn recorded(&self) -> directory::Credential {
         let subject = match &self.credential {
             Credential::Key(_) => None,
             Credential::Token(subject, _) => Some(Arc::clone(subject)),
@@ -294,7 +294,7 @@ impl Caller {
     }
 
     /// Whether the credential has expired. `unix_now` is the wall clock in seconds.
-    pub(crate) fn has_expired(&self, unix_now: u64) -> bool {
+    pub fn has_expired(&self, unix_now: u64) -> bool {
         match &self.credential {
             Credential::Key(key) => key.has_expired(unix_now),
             Credential::Token(..) | Credential::Approved(..) => false,
@@ -303,7 +303,7 @@ impl Caller {
     }
 
     /// The caller's subject, which workers receive as `nvcf-sub`.
-    pub(crate) fn subject(&self) -> &str {
+    pub fn subject(&self) -> &str {
         match &self.credential {
             Credential::Key(key) => &key.subject,
             Credential::Token(subject, _) => subject,
@@ -322,7 +322,7 @@ pub fn user_name(subject: &str, key: Option<impl std::fmt::Display>) -> String {
 }
 
 /// Validates a key against this replica. `unix_now` is the wall clock in seconds.
-pub(crate) fn validate_key(catalog: &Catalog, credential: &str, unix_now: u64) -> KeyValidation {
+pub fn validate_key(catalog: &Catalog, credential: &str, unix_now: u64) -> KeyValidation {
     if key::check(credential).is_err() {
         return KeyValidation::Rejected(Rejected::invalid("malformed key"));
     }

@@ -110,14 +110,16 @@ impl SessionToken {
 }
 
 /// A well-formed token whose signature has not been checked.
-pub(crate) struct Unverified {
+pub struct Unverified {
     bytes: Vec<u8>,
     claims: SessionToken,
-    pub(crate) secret_number: u64,
+    /// The number of the secret that it claims to be signed with.
+    pub secret_number: u64,
 }
 
 impl Unverified {
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    /// `None` if the text is not a session token.
+    pub fn parse(text: &str) -> Option<Self> {
         let encoded = text
             .strip_prefix(TOKEN_PREFIX)
             .filter(|_| text.len() <= LENGTH_MAX)?;
@@ -144,16 +146,12 @@ impl Unverified {
     }
 
     /// The key that it claims to be minted by.
-    pub(crate) fn key(&self) -> Option<KeyId> {
+    pub fn key(&self) -> Option<KeyId> {
         self.claims.key
     }
 
     /// Its claims, if the signature is valid.
-    pub(crate) fn verify(
-        self,
-        secret: TokenSecret,
-        key_hash: Option<[u8; 32]>,
-    ) -> Option<SessionToken> {
+    pub fn verify(self, secret: TokenSecret, key_hash: Option<[u8; 32]>) -> Option<SessionToken> {
         let (claims, tag) = self.bytes.split_last_chunk::<TAG_LENGTH>()?;
         let of_node = self.claims.key.is_none().then_some(NODE_KEY_HASH);
         let is_valid = |hash: [u8; 32]| {

@@ -22,7 +22,7 @@ const TOKEN_MAX: usize = 128 << 10;
 /// Any client can send them, and calls keep them while they wait for the catalog or for keys. So only those that select a trust
 /// stay parsed.
 #[derive(Debug)]
-pub(crate) struct Claims {
+pub struct Claims {
     token: Box<str>,
     issuer: String,
     audiences: Result<Vec<String>, &'static str>,
@@ -32,7 +32,7 @@ pub(crate) struct Claims {
 
 impl Claims {
     /// Reads the claims of a text that looks like a JWT with an issuer.
-    pub(crate) fn read(token: &str) -> Option<Self> {
+    pub fn read(token: &str) -> Option<Self> {
         let all = Parsed::of(token)?;
         let events = all.0.get("events");
         Some(Self {
@@ -47,23 +47,23 @@ impl Claims {
     }
 
     /// The `iss` claim.
-    pub(crate) fn issuer(&self) -> &str {
+    pub fn issuer(&self) -> &str {
         &self.issuer
     }
 
     /// The `aud` claim, or `client_id` if there is none, as in access tokens of Amazon Cognito.
-    pub(crate) fn audiences(&self) -> Result<Vec<&str>, &'static str> {
+    pub fn audiences(&self) -> Result<Vec<&str>, &'static str> {
         let audiences = self.audiences.as_ref().map_err(|error| *error)?;
         Ok(audiences.iter().map(String::as_str).collect())
     }
 
     /// The `sub` claim.
-    pub(crate) fn subject(&self) -> Result<&str, &'static str> {
+    pub fn subject(&self) -> Result<&str, &'static str> {
         self.subject.as_deref().map_err(|error| *error)
     }
 
     /// Checks the subject and claim restrictions of a trust. The error is the reason for the log.
-    pub(crate) fn satisfy(&self, restrictions: &Restrictions) -> Result<(), &'static str> {
+    pub fn satisfy(&self, restrictions: &Restrictions) -> Result<(), &'static str> {
         if self.is_logout {
             return Err("it is a logout token");
         }

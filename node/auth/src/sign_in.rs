@@ -18,16 +18,12 @@ const PAGE: &str = "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\"
 const NO_REFERRER: HeaderValue = HeaderValue::from_static("no-referrer");
 
 /// The token in a link.
-pub(crate) fn token(uri: &Uri) -> Option<&str> {
+pub fn token(uri: &Uri) -> Option<&str> {
     uri.query()?.split('&').find_map(token_in)
 }
 
 /// Sets the cookie, and redirects to the URL without the token.
-pub(crate) fn redirect(
-    uri: &Uri,
-    token: &str,
-    expires_unix: u64,
-) -> Result<Response<Bytes>, Fault> {
+pub fn redirect(uri: &Uri, token: &str, expires_unix: u64) -> Result<Response<Bytes>, Fault> {
     let max_age = expires_unix.saturating_sub(clock::unix_seconds());
     let cookie = format!(
         "{TOKEN_COOKIE}={token}; Path=/; Max-Age={max_age}; Secure; HttpOnly; SameSite=Lax"
@@ -43,7 +39,7 @@ pub(crate) fn redirect(
 }
 
 /// Turns an error response into a page that asks for a valid link.
-pub(crate) fn explain(response: &mut Response<Bytes>) {
+pub fn explain(response: &mut Response<Bytes>) {
     *response.body_mut() = Bytes::from_static(PAGE.as_bytes());
     let headers = response.headers_mut();
     headers.insert(

@@ -88,13 +88,13 @@ struct Inner {
 
 /// The authority's response for a valid credential.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Approval {
+pub struct Approval {
     /// The account that it belongs to.
-    pub(crate) account: String,
+    pub account: String,
     /// The subject that holds it.
-    pub(crate) subject: Arc<str>,
+    pub subject: Arc<str>,
     /// The versions of the requested function that it may call.
-    pub(crate) versions: Arc<[VersionId]>,
+    pub versions: Arc<[VersionId]>,
 }
 
 type AuthResult = Result<Arc<Approval>, Fault>;
@@ -124,7 +124,7 @@ impl Authority {
     /// # Errors
     ///
     /// The authority's rejection, or `Unchecked` if it does not respond in time.
-    pub(crate) async fn ask(
+    pub async fn ask(
         &self,
         credential: &str,
         function: FunctionId,
@@ -179,7 +179,7 @@ impl Authority {
     }
 
     /// Logs that no tenant trusts a caller's account. Repetitions are suppressed.
-    pub(crate) fn log_untrusted_account(&self, account: &str) {
+    pub fn log_untrusted_account(&self, account: &str) {
         if self.0.problems.is_new(account, "stranger") {
             tracing::warn!(
                 account,
