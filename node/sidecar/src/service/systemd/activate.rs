@@ -104,7 +104,9 @@ impl Service {
         )?;
         fs::rename(binary, self.binary()).map_err(failed(&self.binary()))?;
         write(&self.unit, &texts.unit, 0o644)?;
-        if let Some(guard) = &texts.guard {
+        if !texts.unit.contains(&self.guard()) {
+            self.remove_guard();
+        } else if let Some(guard) = &texts.guard {
             write(&self.guard_file(), guard, 0o644)?;
         }
         run("systemctl", &["daemon-reload"]).map(drop)

@@ -177,6 +177,12 @@ impl Service {
         self.unit.with_file_name(self.guard())
     }
 
+    fn remove_guard(&self) {
+        if fs::remove_file(self.guard_file()).is_ok() {
+            let _or_inactive = run("systemctl", &["stop", &self.guard()]);
+        }
+    }
+
     fn systemctl(&self, verb: &str) -> Result<String, Stop> {
         run("systemctl", &[verb, &format!("{}.service", self.name)])
     }
@@ -201,8 +207,7 @@ impl Service {
     fn remove(&self) -> Result<(), Stop> {
         self.systemctl("stop")?;
         self.systemctl("disable")?;
-        let _or_absent = run("systemctl", &["stop", &self.guard()]);
-        let _or_absent = fs::remove_file(self.guard_file());
+        self.remove_guard();
         fs::remove_file(&self.unit).map_err(failed(&self.unit))?;
         fs::remove_dir_all(&self.directory).map_err(failed(&self.directory))?;
         run("systemctl", &["daemon-reload"]).map(drop)
@@ -366,6 +371,11 @@ fn upgrade(given: &Variables) -> Result<(), Stop> {
         let ServiceFiles {
             unit, environment, ..
         } = service.installed_texts().ok_or_else(edited)?;
+        if !unit.contains(&service.guard()) {
+            say(
+                "A shutdown doesn't wait for this sidecar's drain. To change that, run the install line with its options.",
+            );
+        }
         result = Ok(apply(
             service,
             plan,

@@ -71,8 +71,6 @@ WantedBy=multi-user.target
 }
 
 /// The unit that makes other services wait for the sidecar's drain at a shutdown (K-OPS-5).
-///
-/// The packaged unit starts it with `systemd-run` instead. Here that would run as root with the worker's variables, such as a library path.
 pub(super) fn guard(service: &Service, plan: &Plan) -> String {
     let mut options = plan.arguments.iter().take_while(|word| *word != "--");
     let has_timeout = options.any(|word| word.split('=').next() == Some("--drain-timeout"));
@@ -87,11 +85,13 @@ pub(super) fn guard(service: &Service, plan: &Plan) -> String {
 [Unit]
 Description=Drain of {name}.service
 After=multi-user.target default.target
+IgnoreOnIsolate=yes
 
 [Service]
 Type=oneshot
 RemainAfterExit=yes
-ExecStop=sh -c 'while systemctl show -p MainPID {name}.service | grep -qv =0; do sleep 0.2; done'
+# A sidecar that must stop after another service isn't draining yet, and waiting for it would be circular.
+ExecStop=sh -c 'while sleep 0.2; systemctl is-active {name}.service | grep -q deactivating; do :; done'
 TimeoutStopSec={timeout}
 ",
         name = service.name
