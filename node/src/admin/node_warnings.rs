@@ -35,11 +35,11 @@ pub(super) fn compare(nodes: &[Reporter<'_>]) -> Vec<pb::Warning> {
     let closed = nodes
         .iter()
         .filter_map(|node| closed_client_address(node, nodes));
-    let silent = nodes
+    let name_servers = nodes
         .iter()
-        .filter_map(|node| silent_name_server(node, nodes));
+        .filter_map(|node| unreachable_name_server(node, nodes));
     closed
-        .chain(silent)
+        .chain(name_servers)
         .chain(missing_databases(nodes))
         .collect()
 }
@@ -65,7 +65,8 @@ fn missing_databases(nodes: &[Reporter<'_>]) -> Option<pb::Warning> {
 fn closed_client_address(target: &Reporter<'_>, nodes: &[Reporter<'_>]) -> Option<pb::Warning> {
     let witnesses = closed_to(target, nodes, |state| {
         [&state.reached_clients, &state.unreached_clients]
-    })?;
+    })
+    .filter(|_| target.state.ready)?;
     Some(pb::Warning {
         what: format!(
             "{witnesses} can't connect to {}, the client address of node {}, so its clients probably fail too",
@@ -79,7 +80,7 @@ fn closed_client_address(target: &Reporter<'_>, nodes: &[Reporter<'_>]) -> Optio
     })
 }
 
-fn silent_name_server(target: &Reporter<'_>, nodes: &[Reporter<'_>]) -> Option<pb::Warning> {
+fn unreachable_name_server(target: &Reporter<'_>, nodes: &[Reporter<'_>]) -> Option<pb::Warning> {
     let witnesses = closed_to(target, nodes, |state| {
         [&state.reached_name_servers, &state.unreached_name_servers]
     })?;
@@ -89,7 +90,7 @@ fn silent_name_server(target: &Reporter<'_>, nodes: &[Reporter<'_>]) -> Option<p
             target.name,
             host_of(target.client).unwrap_or_default()
         ),
-        cure: "open UDP and TCP port 53, or set dns_service.listen to the address at which that one arrives; for a deliberate firewall, \
+        cure: "open UDP and TCP port 53, or set dns_service.listen to the local address that receives those queries; for a deliberate firewall, \
                set cluster.probe_client_addresses = false there"
             .to_owned(),
         kind: Kind::NameServer.into(),
@@ -98,12 +99,12 @@ fn silent_name_server(target: &Reporter<'_>, nodes: &[Reporter<'_>]) -> Option<p
     })
 }
 
-/// The witnesses, if a ready node's port is closed to all other nodes, or to all those of other regions. Its neighbors may be behind the
+/// The witnesses, if a node's port is closed to all other nodes, or to all those of other regions. Its neighbors may be behind the
 /// same firewall.
 fn closed_to(target: &Reporter<'_>, nodes: &[Reporter<'_>], probes: Probes) -> Option<String> {
     let of_all = || witnesses(target, nodes, probes, |_, _| true);
     let of_remote = || witnesses(target, nodes, probes, |from, to| from.region != to.region);
-    of_all().or_else(of_remote).filter(|_| target.state.ready)
+    of_all().or_else(of_remote)
 }
 
 /// The nodes that fail to reach `target` although they reach another, unless any node reaches it. Only some paths `count`.

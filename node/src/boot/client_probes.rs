@@ -40,7 +40,17 @@ pub(super) struct Results {
 impl Results {
     /// The results after one more round, which has `None` for a node that can't be probed.
     fn after(&self, round: Vec<Option<(NodeId, bool)>>) -> Self {
-        let mut results = Self::default();
+        // A node that has been reached and is now drained or stopped still shows that this one's probes can succeed.
+        let is_skipped = |number: &u64| {
+            round
+                .iter()
+                .flatten()
+                .all(|(node, _)| u64::from(node.0) != *number)
+        };
+        let mut results = Self {
+            reached: Vec::from_iter(self.reached.iter().copied().filter(is_skipped)),
+            ..Self::default()
+        };
         for (node, is_open) in round.into_iter().flatten() {
             if is_open {
                 results.reached.push(node.0.into());
@@ -93,10 +103,15 @@ pub(super) fn watch(
             {
                 let state = peers
                     .state(node.at.node)
-                    .filter(|state| state.ready && state.wants_client_probes);
+                    .filter(|state| state.wants_client_probes);
                 if let Some(state) = state.filter(|_| !is_shared(node, &catalog, &config)) {
                     let number = node.at.node;
-                    clients.push(probe(number, node.client.clone(), is_open));
+                    // A drained node closes its client port, and still serves DNS.
+                    clients.extend(
+                        state
+                            .ready
+                            .then(|| probe(number, node.client.clone(), is_open)),
+                    );
                     name_servers.extend(state.name_server.clone().map(|server| {
                         probe(number, node.client.clone(), move |socket| {
                             serves_dns(socket.ip(), server.clone())
@@ -162,5 +177,30 @@ async fn succeeds(attempt: impl Future<Output = io::Result<()>>) -> Option<bool>
     match clock::within(TIMEOUT, attempt).await {
         Some(Err(error)) if no_route.contains(&error.kind()) => None,
         result => Some(matches!(result, Some(Ok(())))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves O-WRN-5c.
+    #[test]
+    fn node_stays_reached_until_a_probe_of_it_fails() {
+        let mut results = Results::default();
+        for (round, reached, unreached) in [
+            (Some(true), 1, 0),
+            (None, 1, 0),
+            (Some(false), 0, 0),
+            (Some(false), 0, 1),
+            (None, 0, 0),
+        ] {
+            results = results.after(vec![round.map(|is_open| (NodeId(1), is_open))]);
+            assert_eq!(
+                (results.reached.len(), results.unreached.len()),
+                (reached, unreached),
+                "{round:?}"
+            );
+        }
     }
 }
