@@ -145,11 +145,10 @@ pub(super) async fn restored(options: &Options, directory: &Path, backup: &Path)
     let nodes = options.nodes(&defaults)?;
     // On the old machine, the DNS server keeps its address.
     let arrival = old.dns_service.listen.map(|listen| listen.ip());
-    let dns_ip = match (arrival, options.public_ip.or(defaults.public_ip)) {
+    let kept = arrival.filter(|ip| machine::has_address(*ip));
+    let dns_ip = match (arrival, options.public_ip.or(kept).or(defaults.public_ip)) {
         (Some(_), Some(public_ip)) => machine::dns_address(&old.dns_service, public_ip, arrival)?,
-        _ => arrival
-            .filter(|ip| machine::has_address(*ip))
-            .unwrap_or(nodes[0].private_ip),
+        _ => nodes[0].private_ip,
     };
     let mut shared = source.settings(&nodes[0].region, dns_ip);
     shared.config.cluster.name = source.cluster_name()?;
