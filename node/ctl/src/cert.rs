@@ -65,7 +65,7 @@ pub enum Verb {
     },
     /// Orders public (ACME) certificates now, with new keys, and waits for the result
     Renew {
-        /// Host name [default: the responding node's names, or only those that wait for their delegation, and all hosts whose last order has failed]
+        /// Host name [default: the responding node's names, and all hosts whose last order has failed. While a name waits for its delegation, valid certificates are left out]
         host: Option<String>,
         /// The cluster to connect to.
         #[command(flatten)]

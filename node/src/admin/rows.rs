@@ -58,7 +58,7 @@ impl Context {
             versions.insert(version.id, (names, is_active));
         }
         for directory in &directories {
-            // A replica without a quorum doesn't learn that a worker is gone.
+            // A replica without a quorum doesn't learn that a worker has detached.
             let is_reachable = |worker: &&Worker| {
                 !stale.contains(&directory.region()) || directory.attached(worker).any(responds)
             };

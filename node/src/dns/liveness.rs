@@ -19,7 +19,7 @@ use std::time::Duration;
 const SILENT: Duration = Duration::from_millis(1_500);
 
 /// A region that has been unresponsive for this long before the loss of the quorum did not fail together with another.
-const LONG_SILENT: Duration = Duration::from_secs(60);
+const EARLIER_OUTAGE: Duration = Duration::from_secs(60);
 
 /// This node's current knowledge of the cluster.
 #[derive(Clone, Debug, Default)]
@@ -164,21 +164,21 @@ impl Liveness {
     /// The regions whose clients have no better node than this one, if it has no quorum.
     fn stranded(&self, snapshot: &Snapshot, confirmed: Option<Duration>) -> BTreeSet<RegionId> {
         let regions = BTreeSet::from_iter(snapshot.nodes.iter().map(|node| node.region));
-        let was_silent = |node: &Member| {
+        let was_unresponsive = |node: &Member| {
             let since = self
                 .seen
                 .get(&node.number)
                 .and_then(|node| node.unresponsive_since);
             since
                 .zip(confirmed)
-                .is_some_and(|(since, confirmed)| since + LONG_SILENT <= confirmed)
+                .is_some_and(|(since, confirmed)| since + EARLIER_OUTAGE <= confirmed)
         };
         let was_down = |region: &RegionId| {
             snapshot
                 .nodes
                 .iter()
                 .filter(|node| node.region == *region)
-                .all(was_silent)
+                .all(was_unresponsive)
         };
         // With one of three regions down, the third has no quorum without this one.
         if regions.len() == 3 && regions.iter().any(was_down) {
