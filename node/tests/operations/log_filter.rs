@@ -22,9 +22,9 @@ fn run(arguments: &str, filter: &str) -> (Option<i32>, String) {
 #[test]
 fn o_log_4_sidecar_and_connect_take_the_filter_of_a_node() {
     let sidecar = "sidecar --nodes 127.0.0.1:1 --region eu --worker 127.0.0.1:1 --worker-wait 1s";
-    for (filter, has_info) in [("", true), ("error", false)] {
+    for (filter, has_warning) in [("", true), ("error", false)] {
         let (_, log) = run(sidecar, filter);
-        assert_eq!(log.contains(" INFO "), has_info, "{filter:?}: {log}");
+        assert_eq!(log.contains(" WARN "), has_warning, "{filter:?}: {log}");
     }
     for command in [sidecar, "connect http://127.0.0.1:1"] {
         let (code, log) = run(command, "h2=loud");
