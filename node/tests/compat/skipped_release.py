@@ -29,7 +29,7 @@ def wait_until_named(cluster: Cluster, new: Path, outdated: set[int]) -> None:
 
     def names_them(text: str) -> bool:
         named = {name for region in (SECOND, THIRD) if (name := cluster.node(region)["name"]) in text}
-        return named == expected and "upgrade" in text.lower() and "remove" in text.lower()
+        return named == expected and "with this release" in text and "remove" in text.lower()
 
     def health_names_them() -> bool:
         health = cluster.try_admin("cluster", "health", binary=new, region=EARLY)
