@@ -1,7 +1,7 @@
 //! Tests of the safe defaults of new versions, keys and trusts, and that stored ones keep their settings.
 
 use crate::calls::support::{
-    App, Fixture, NAME, NO_SESSION, ONE_NODE, Provider, cookie, text, trust, with_credential,
+    App, Fixture, NAME, NO_SESSION, ONE_NODE, Provider, text, trust, with_credential,
 };
 use pontoon_sim::{Cluster, Function, Sim, run, secs};
 use serde_json::json;
@@ -52,14 +52,6 @@ fn second_user_enters_a_session_only_if_its_version_is_shared() {
                 fixture.nodes[2].log().contains("--shared"),
                 by_id == 404,
                 "{flags:?}"
-            );
-            let jar = fixture
-                .get(1, "/", &bob.headers(&[("cookie", &cookie(&id))]))
-                .await;
-            assert!(
-                !jar.header("set-cookie")
-                    .is_some_and(|cookie| cookie.contains("Max-Age=0")),
-                "{jar:?}"
             );
             let named = fixture.get(1, target, &bob.headers(&[(NAME, "a")])).await;
             match by_name {

@@ -177,15 +177,13 @@ impl<J: SessionService> Lookup<'_, J> {
         // The client has learned of the end, so its next call without an id may open a session.
         self.connection
             .with_pins(|pins| ids.iter().for_each(|id| pins.ended(&self.key, *id)));
-        let is_of_another_owner = ids.iter().any(|id| self.is_of_another_owner(*id));
-        let reason = if is_of_another_owner {
+        let reason = if ids.iter().any(|id| self.is_of_another_owner(*id)) {
             Reason::Logged(OTHER_OWNER)
         } else {
             Reason::None
         };
         CallError {
-            // The owner may share the cookie jar, and would then get a new session without an error.
-            clear_cookie: clear_cookie && (self.head.cookies.is_empty() || !is_of_another_owner),
+            clear_cookie,
             ..CallError::because(Fault::SessionNotFound, reason)
         }
     }
