@@ -2,6 +2,7 @@
 
 use crate::calls::ending::{assert_aborted, assert_open, stream, token};
 use crate::calls::support::{Fixture, ONE_NODE};
+use crate::calls::worker_keys::worker_key;
 use pontoon_sim::{Cluster, run, secs};
 
 #[test]
@@ -95,15 +96,7 @@ fn worker_with_a_revoked_key_gets_no_call_until_it_presents_another() {
             assert!(!resume().await.is_ok());
             assert_eq!(sidecar.worker.received().len(), received);
 
-            let scope = [
-                "--kind",
-                "worker",
-                "--tenant",
-                &function.tenant,
-                "--version",
-                &function.version,
-            ];
-            let key = fixture.key(&scope).await;
+            let key = worker_key(&fixture, &function, &[]).await;
             std::fs::write(&sidecar.key_file, &key.secret).expect("a writable directory");
             let resumes = async || Some(resume().await).filter(|response| response.is_ok());
             assert_eq!(

@@ -133,7 +133,7 @@ impl Service {
     }
 }
 
-async fn worker_key(fixture: &Fixture, function: &Function, options: &[&str]) -> Key {
+pub(super) async fn worker_key(fixture: &Fixture, function: &Function, options: &[&str]) -> Key {
     let scope = [
         "--kind",
         "worker",
