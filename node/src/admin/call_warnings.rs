@@ -44,7 +44,7 @@ impl Context {
 
     /// The user who has had all of a worker's failures, and those of its affected models.
     fn suspect(&self, worker: &Worker, problem: &Problem) -> Option<Suspect> {
-        let traffic = self.peers.traffic();
+        let traffic = &self.activity.traffic;
         let models = problem.models_with_failed_calls().into_iter();
         let mut users =
             models.map(|model| traffic.suspect_at(worker.id, &(worker.function, model)));
@@ -58,7 +58,7 @@ impl Context {
         let mut warnings = Vec::new();
         for directory in self.cluster.local_directories() {
             warnings.extend(directory.workers().filter_map(|worker| {
-                let problem = self.peers.workers().problem(worker.id)?;
+                let problem = self.activity.workers.problem(worker.id)?;
                 let trouble = problem.trouble(self.is_hung(worker, &problem))?;
                 let host = directory
                     .sidecar_host(worker.id)

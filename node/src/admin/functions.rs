@@ -3,7 +3,8 @@
 //! The work grows with workers and traffic, not with the catalog.
 
 use pontoon_proto::id::{FunctionId, VersionId};
-use pontoon_proxy::peer::{Counted, Peers};
+use pontoon_proxy::health::Counted;
+use pontoon_proxy::telemetry::activity::Activity;
 use pontoon_proxy::telemetry::traffic::Failures;
 use pontoon_raft::catalog::{Models, base_name};
 use pontoon_raft::cluster::Cluster;
@@ -74,12 +75,12 @@ pub(super) fn model_names(models: &Models) -> BTreeSet<&str> {
 /// The functions that have workers, waiting calls or recent failures.
 pub(crate) fn function_statuses(
     cluster: &Cluster,
-    peers: &Peers,
+    activity: &Activity,
 ) -> BTreeMap<FunctionId, FunctionStatus> {
     let catalog = cluster.local_catalog();
     let directories = cluster.local_directories();
     let mut statuses: BTreeMap<FunctionId, FunctionStatus> = BTreeMap::new();
-    let stateless = peers.usage().totals();
+    let stateless = activity.calls.totals();
     let count = |counted| stateless.get(&counted).copied().unwrap_or(0);
     let mut waiting: Vec<(VersionId, u64)> = Vec::new();
     for (counted, calls) in &stateless {
@@ -115,7 +116,7 @@ pub(crate) fn function_statuses(
             }
         }
     }
-    for ((id, model), failures) in peers.traffic().failures() {
+    for ((id, model), failures) in activity.traffic.failures() {
         let mut status = statuses.entry(id).or_default();
         if let Some(model) = model {
             status = status.models.entry(model.to_string()).or_default();

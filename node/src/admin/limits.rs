@@ -8,7 +8,7 @@ use super::{Context, view};
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{TenantId, VersionId};
 use pontoon_proxy::admission::count_sessions;
-use pontoon_proxy::peer::Counted;
+use pontoon_proxy::health::Counted;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command, Limited, Tenant, Version};
 use tonic::{Response, Status};
@@ -82,11 +82,11 @@ impl Context {
     pub(super) fn waiting(&self, version: VersionId) -> u64 {
         let regions = self.cluster.regions().into_iter();
         let sessions = regions.map(|(_, group)| u64::from(group.state().queued(version)));
-        sessions.sum::<u64>() + self.peers.usage().total(Counted::Waiting(version))
+        sessions.sum::<u64>() + self.activity.calls.total(Counted::Waiting(version))
     }
 
     /// The number of sessions and stateless calls.
     fn count(&self, of: Limited) -> u64 {
-        count_sessions(&self.cluster, of) + self.peers.usage().total(of.into())
+        count_sessions(&self.cluster, of) + self.activity.calls.total(of.into())
     }
 }

@@ -8,7 +8,7 @@ use super::read::{names, parse_or_none, region_name};
 use super::{Context, trust, view};
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{FunctionId, RequestId, TenantId, WorkerId};
-use pontoon_proxy::peer::Counted;
+use pontoon_proxy::health::Counted;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::directory::{Directory, Session, Worker};
 use prost::Message;
@@ -194,8 +194,8 @@ impl Context {
             directory,
             worker,
         );
-        shown.slots_used += self.peers.usage().total(Counted::Worker(worker.id)) as u32;
-        let problem = self.peers.workers().problem(worker.id);
+        shown.slots_used += self.activity.calls.total(Counted::Worker(worker.id)) as u32;
+        let problem = self.activity.workers.problem(worker.id);
         if let Some(problem) = problem.filter(|problem| !problem.is_outdated()) {
             shown.problem = problem.to_string();
             if problem.is_ejected && pontoon_ctl::findings::is_ready(&shown) {

@@ -19,7 +19,7 @@ const NAMED_MAX: usize = 3;
 impl Context {
     /// The warning about recent losses, and the note about older ones.
     pub(super) fn lost_machines(&self, catalog: &Catalog) -> [Option<pb::Warning>; 2] {
-        let losses = self.peers.workers().losses.list();
+        let losses = self.activity.workers.losses.list();
         let mut known = BTreeMap::new();
         let is_active = |Departure { machine, .. }: &&Departure| {
             let version = catalog.version(machine.version);

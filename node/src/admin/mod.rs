@@ -74,6 +74,7 @@ use pontoon_proto::admin::admin_server::AdminServer;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::RequestId;
 use pontoon_proxy::peer::{ClosesHandler, DiagnoseHandler, EndCallsHandler, Peers};
+use pontoon_proxy::telemetry::activity::Activity;
 use pontoon_raft::cluster::Cluster;
 use service::Service;
 use std::sync::{Arc, LazyLock};
@@ -121,6 +122,8 @@ pub struct Context {
     pub cluster: Cluster,
     /// The other nodes, with their reachability and round-trip times.
     pub peers: Peers,
+    /// The workers' problems and the calls of all nodes.
+    pub activity: Activity,
     /// Ends sessions.
     pub end: EndSession,
     /// Ends calls at this node.

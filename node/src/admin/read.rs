@@ -33,7 +33,7 @@ impl Context {
         let catalog = self.catalog();
         let [recent_losses, older_losses] = self.lost_machines(&catalog);
         let local = self.cluster.local_catalog();
-        let statuses = function_statuses(&self.cluster, &self.peers);
+        let statuses = function_statuses(&self.cluster, &self.activity);
         let functions = unserved::offered_functions(&local).chain(statuses.keys().copied());
         let rows = self.rows(
             &local,

@@ -4,15 +4,15 @@ use pontoon_ctl::findings::Kind;
 use pontoon_proto::connect::FOREIGN_LISTENER_ADVICE;
 use pontoon_proto::peer;
 use pontoon_proxy::health::RejectedFor;
-use pontoon_proxy::peer::Peers;
 use pontoon_proxy::port::floor::{self, MIN_SIDECAR, UPGRADE_SIDECAR};
+use pontoon_proxy::telemetry::activity::Activity;
 use pontoon_raft::cluster::Cluster;
 use std::collections::BTreeSet;
 
 const NEW_TOKEN: &str = "start it with a new token from `pontoon worker token FUNCTION`";
 
 /// A note for each host.
-pub(crate) fn rejected_sidecars(cluster: &Cluster, peers: &Peers) -> Vec<peer::Warning> {
+pub(crate) fn rejected_sidecars(cluster: &Cluster, activity: &Activity) -> Vec<peer::Warning> {
     let workers_of = |host: &str| {
         let mut workers = BTreeSet::new();
         for directory in cluster.local_directories() {
@@ -26,7 +26,7 @@ pub(crate) fn rejected_sidecars(cluster: &Cluster, peers: &Peers) -> Vec<peer::W
         }
         workers
     };
-    let rejected = peers.workers().rejected.list(workers_of);
+    let rejected = activity.workers.rejected.list(workers_of);
     rejected
         .into_iter()
         .map(|(host, reason)| note(host, &reason))

@@ -3,8 +3,8 @@
 use super::functions::model_names;
 use super::{Context, FunctionStatus, state};
 use pontoon_proto::id::{FunctionId, NodeBoot};
+use pontoon_proxy::health::Counted;
 use pontoon_proxy::health::Problem;
-use pontoon_proxy::peer::Counted;
 use pontoon_raft::catalog::command::{Version, VersionState};
 use pontoon_raft::catalog::{Catalog, Claim, base_name};
 use pontoon_raft::directory::Directory;
@@ -89,7 +89,7 @@ impl Context {
         own.add_worker(
             directory,
             worker,
-            self.peers.usage().total(Counted::Worker(worker.id)),
+            self.activity.calls.total(Counted::Worker(worker.id)),
         );
         let takes_calls = own.workers_ready > 0 && is_active;
         let is_recycling = is_active && worker.draining.contains(&DrainReason::Spent);
@@ -108,7 +108,7 @@ impl Context {
         }
         let finishing = (!takes_calls).then_some(own.slots_used);
         let label = is_listed.then(|| self.machine_label(directory, worker, finishing));
-        let problem = self.peers.workers().problem(worker.id);
+        let problem = self.activity.workers.problem(worker.id);
         let hung = problem.filter(|problem| self.is_hung(worker, problem));
         for name in or_unnamed(&names) {
             let Row { status, machines } = rows.entry((function, name)).or_default();
@@ -130,7 +130,7 @@ impl Context {
         if !catalog.stateless(worker.version) || !problem.is_hung(true) {
             return false;
         }
-        let usage = self.peers.usage();
+        let usage = &self.activity.calls;
         let for_other_models = catalog.models(worker.version).map_or(0, |models| {
             let names = model_names(models).into_iter();
             let others = names.filter(|name| models.worker_has(worker.id, name) == Some(false));
@@ -150,7 +150,7 @@ impl Context {
     ) -> String {
         let host = directory.sidecar_host(worker.id).map(|host| &*host.name);
         let machine = machine_name(&worker.name, host.unwrap_or_default());
-        let problem = self.peers.workers().problem(worker.id);
+        let problem = self.activity.workers.problem(worker.id);
         match finishing {
             Some(_) if directory.attached(worker).next().is_none() => {
                 format!("{machine} (unreachable)")

@@ -13,7 +13,7 @@ const MACHINES_MAX: usize = 16;
 impl Context {
     pub(crate) fn status(&self) -> pb::StatusReply {
         let catalog = self.cluster.local_catalog();
-        let statuses = function_statuses(&self.cluster, &self.peers);
+        let statuses = function_statuses(&self.cluster, &self.activity);
         let functions = catalog.functions().map(|function| function.id);
         self.status_of(&catalog, self.rows(&catalog, functions, &statuses))
     }

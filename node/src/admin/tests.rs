@@ -50,6 +50,7 @@ impl World {
         let context = Context {
             cluster: cluster.clone(),
             peers,
+            activity: Default::default(),
             end: Arc::new(move |id| end(ending.clone(), id).boxed()),
             end_calls: Arc::new(|_| Default::default()),
             key_uses: Arc::default(),

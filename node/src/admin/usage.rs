@@ -38,7 +38,7 @@ impl Context {
                 }
             } = true;
         }
-        let own = self.peers.traffic().daily.read(query.clone()).await;
+        let own = self.activity.traffic.daily.read(query.clone()).await;
         let own = own
             .inspect_err(|error| tracing::warn!(%error, "cannot read the usage totals"))
             .ok();

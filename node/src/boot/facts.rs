@@ -18,7 +18,9 @@ use pontoon_net::tls::Certificate;
 use pontoon_proto::id::{NodeId, VersionId};
 use pontoon_proto::peer::{NodeState, node_state};
 use pontoon_proxy::call::CatalogReplica as _;
-use pontoon_proxy::peer::{Counted, Peers};
+use pontoon_proxy::health::Counted;
+use pontoon_proxy::peer::Peers;
+use pontoon_proxy::telemetry::activity::Activity;
 use pontoon_proxy::telemetry::traffic::function_labels;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::NodeStatus;
@@ -44,7 +46,7 @@ pub(super) fn sources(
     let storing = parts.cluster.clone();
     let drain = parts.drain.clone();
     let counters = parts.counters.clone();
-    let traffic = parts.peers.traffic().clone();
+    let traffic = parts.activity.traffic.clone();
     let catalog = parts.cluster.catalog().clone();
     let tls = parts.peers.tls().cloned();
     let front = parts.clients.frontend.clone();
@@ -108,6 +110,7 @@ pub(super) fn switch(parts: &Parts, draining: Draining) -> DrainControl {
     let config = parts.config.clone();
     let dns = parts.dns.clone();
     let probes = client_probes::watch(config.clone(), cluster.clone(), peers.clone());
+    let activity = parts.activity.clone();
     let in_flight = parts.in_flight.clone();
     parts.drain.switch(move |drain| {
         let is_waiting = drain.stopping || drain.stage() == node_state::Stage::Draining;
@@ -123,7 +126,7 @@ pub(super) fn switch(parts: &Parts, draining: Draining) -> DrainControl {
             has_lost_disk: disk.is_some(),
             trouble: disk.or_else(&trouble).unwrap_or_default(),
             warnings: warnings(),
-            notes: rejected_sidecars(&cluster, &peers),
+            notes: rejected_sidecars(&cluster, &activity),
             settings: settings.clone(),
             acme_hosts: acme_hosts.clone(),
             location: config.location.map(Into::into),
@@ -299,6 +302,7 @@ fn count(group: &Group<Directory>) -> DirectoryFacts {
 fn overview(parts: &Parts) -> Arc<dyn Fn() -> Overview + Send + Sync> {
     let cluster = parts.cluster.clone();
     let peers = parts.peers.clone();
+    let activity = parts.activity.clone();
     let data = parts.config.data_dir.clone();
     let versions = versions(parts);
     Arc::new(move || {
@@ -318,17 +322,17 @@ fn overview(parts: &Parts) -> Arc<dyn Fn() -> Overview + Send + Sync> {
         Overview {
             nodes: nodes.collect(),
             versions: versions(),
-            workers: workers(&cluster, &peers),
+            workers: workers(&cluster, &activity),
             disk: resources::disk(&data),
-            functions: functions(&cluster, &peers, &catalog),
+            functions: functions(&cluster, &activity, &catalog),
             commits: commits(&cluster, &catalog),
             syncs: cluster.sync_durations(),
         }
     })
 }
 
-fn functions(cluster: &Cluster, peers: &Peers, catalog: &Catalog) -> Vec<FunctionFacts> {
-    let statuses = function_statuses(cluster, peers)
+fn functions(cluster: &Cluster, activity: &Activity, catalog: &Catalog) -> Vec<FunctionFacts> {
+    let statuses = function_statuses(cluster, activity)
         .into_iter()
         .take(VERSIONS_MAX);
     let facts = statuses.map(|(id, status)| FunctionFacts {
@@ -352,7 +356,7 @@ fn commits(cluster: &Cluster, catalog: &Catalog) -> Vec<(String, Arc<Histogram>)
         .collect()
 }
 
-fn workers(cluster: &Cluster, peers: &Peers) -> Vec<WorkerFacts> {
+fn workers(cluster: &Cluster, activity: &Activity) -> Vec<WorkerFacts> {
     let mut workers = Vec::new();
     for state in cluster.local_directories() {
         let room = WORKERS_MAX - workers.len();
@@ -368,7 +372,7 @@ fn workers(cluster: &Cluster, peers: &Peers) -> Vec<WorkerFacts> {
                 unreachable: state.is_unreachable(worker.id),
                 round_trip: contact.map(|one| std::time::Duration::from_micros(one.round_trip_us)),
                 resumed_tunnels: contact.map_or(0, |one| one.resumed_tunnels),
-                problem: peers.workers().problem(worker.id).unwrap_or_default(),
+                problem: activity.workers.problem(worker.id).unwrap_or_default(),
             }
         }));
     }
@@ -378,16 +382,16 @@ fn workers(cluster: &Cluster, peers: &Peers) -> Vec<WorkerFacts> {
 /// Collects every version that has a worker or a waiting call.
 pub(super) fn versions(parts: &Parts) -> impl Fn() -> Vec<VersionFacts> + Send + Sync + 'static {
     let cluster = parts.cluster.clone();
-    let peers = parts.peers.clone();
+    let activity = parts.activity.clone();
     let waits = parts.waits.clone();
     move || {
-        let mut versions = count_versions(&cluster, &peers, &cluster.catalog().state());
+        let mut versions = count_versions(&cluster, &activity, &cluster.catalog().state());
         waits.note(&mut versions);
         versions
     }
 }
 
-fn count_versions(cluster: &Cluster, peers: &Peers, catalog: &Catalog) -> Vec<VersionFacts> {
+fn count_versions(cluster: &Cluster, activity: &Activity, catalog: &Catalog) -> Vec<VersionFacts> {
     let directories = cluster.local_directories();
     let sum = |count: fn(&Directory, VersionId) -> u32, version| {
         let counts = directories.iter().map(|one| count(one, version));
@@ -399,8 +403,8 @@ fn count_versions(cluster: &Cluster, peers: &Peers, catalog: &Catalog) -> Vec<Ve
         .flat_map(|one| one.versions_in_use())
         .collect();
     in_use.extend(
-        peers
-            .usage()
+        activity
+            .calls
             .totals()
             .into_keys()
             .filter_map(|counted| match counted {
@@ -414,12 +418,12 @@ fn count_versions(cluster: &Cluster, peers: &Peers, catalog: &Catalog) -> Vec<Ve
         let stateless = catalog.stateless(id);
         let calls = |of| {
             if stateless {
-                peers.usage().total(of)
+                activity.calls.total(of)
             } else {
                 0
             }
         };
-        let waiting = sum(Directory::queued, id) + peers.usage().total(Counted::Waiting(id));
+        let waiting = sum(Directory::queued, id) + activity.calls.total(Counted::Waiting(id));
         let has_worker = directories.iter().any(|one| one.has_worker(id));
         (has_worker || waiting > 0).then(|| VersionFacts {
             function: version.function,

@@ -19,6 +19,7 @@ mod error;
 mod exit;
 mod facts;
 mod freshness;
+mod gossip;
 mod isolation;
 mod joining;
 mod key_uses;

@@ -80,6 +80,7 @@ async fn run(
     let at = identity.at();
     tracing::info!(node = %config.name, number = at.node.0, boot = at.boot, region = %config.region, "starting");
     let peers = peers(&config, &identity, tls);
+    let activity = super::gossip::start(&peers);
     let cluster = start_groups(identity, cluster_options(&config, &peers))
         .await
         .map_err(|error| Error::Start(error.to_string()))?;
@@ -95,6 +96,7 @@ async fn run(
         config.clone(),
         cluster.clone(),
         peers.clone(),
+        activity,
         clients,
         &cores,
         &stop,
@@ -123,7 +125,7 @@ async fn run(
     stop.cancel();
     cluster.stop().await;
     threads.stop().await;
-    peers.traffic().daily.save().await;
+    parts.activity.traffic.daily.save().await;
     traces::stop().await;
     tracing::info!("stopped");
     ended

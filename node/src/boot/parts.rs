@@ -12,6 +12,7 @@ use pontoon_proxy::call::InFlight;
 use pontoon_proxy::peer::Peers;
 use pontoon_proxy::port::WorkerPort;
 use pontoon_proxy::session::Sessions;
+use pontoon_proxy::telemetry::activity::Activity;
 use pontoon_proxy::telemetry::counters::Counters;
 use pontoon_proxy::telemetry::metrics::Metrics;
 use pontoon_raft::cluster::Cluster;
@@ -23,6 +24,7 @@ pub(super) struct Parts {
     pub(super) config: Arc<Config>,
     pub(super) cluster: Cluster,
     pub(super) peers: Peers,
+    pub(super) activity: Activity,
     pub(super) port: Arc<WorkerPort>,
     pub(super) sessions: Sessions,
     pub(super) balancer: Balancer,

@@ -15,6 +15,7 @@ use pontoon_net::tls::renewal::RenewalStatus;
 use pontoon_proto::format::FORMAT;
 use pontoon_proto::peer::Warning;
 use pontoon_proxy::peer::{Detour, Peers};
+use pontoon_proxy::telemetry::activity::Activity;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::Node;
 use pontoon_raft::cluster::Cluster;
@@ -45,6 +46,7 @@ pub(super) fn of_node(parts: &Parts) -> impl Fn() -> Vec<Warning> + Send + Sync 
     let tls = parts.peers.tls().cloned();
     let front = parts.clients.frontend.clone();
     let peers = parts.peers.clone();
+    let activity = parts.activity.clone();
     let dns = parts.dns.clone();
     let resources = super::resources::watch(config.clone(), parts.counters.clone());
     move || {
@@ -60,7 +62,7 @@ pub(super) fn of_node(parts: &Parts) -> impl Fn() -> Vec<Warning> + Send + Sync 
             authority
                 .as_ref()
                 .and_then(|authority| authority_token(&config, authority)),
-            early_failures(&config, &peers),
+            early_failures(&config, &activity),
         ];
         let acme = config.acme.iter().zip(&front);
         let of_acme = acme.flat_map(|(acme, front)| acme.warnings(&config.name, &catalog, front));
@@ -93,8 +95,8 @@ fn warning(kind: Kind, what: String, cure: impl Into<String>) -> Warning {
 }
 
 /// Reports the calls that have failed before their function was known, so that no function has them.
-fn early_failures(config: &Config, peers: &Peers) -> Option<Warning> {
-    let failures = peers.traffic().early_failures();
+fn early_failures(config: &Config, activity: &Activity) -> Option<Warning> {
+    let failures = activity.traffic.early_failures();
     Some(warning(
         kind_of_failures(&failures)?,
         format!(

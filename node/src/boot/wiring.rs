@@ -29,6 +29,7 @@ use pontoon_proxy::peer;
 use pontoon_proxy::peer::Peers;
 use pontoon_proxy::port::{self, Identity, WorkerPort};
 use pontoon_proxy::session::Sessions;
+use pontoon_proxy::telemetry::activity::Activity;
 use pontoon_proxy::telemetry::counters::Counters;
 use pontoon_proxy::telemetry::log_limiter::LogLimiter;
 use pontoon_proxy::telemetry::metrics::Metrics;
@@ -53,6 +54,7 @@ impl Parts {
         config: Arc<Config>,
         cluster: Cluster,
         peers: Peers,
+        activity: Activity,
         clients: Clients,
         cores: &Cores,
         stop: &CancellationToken,
@@ -62,7 +64,7 @@ impl Parts {
             ahead.map_or_else(memory::window_bytes, |bytes| bytes as usize),
         );
         let metrics: Arc<Metrics> = Arc::default();
-        let counters = Arc::new(Counters::new(peers.traffic().clone()));
+        let counters = Arc::new(Counters::new(activity.traffic.clone()));
         let freshness = Freshness::new(cluster.clone(), config.credentials_without_quorum);
         tasks::spawn(Kind::Critical, "freshness", freshness.clone().watch());
         let logging = old_format::log_until_served(cluster.clone());
@@ -87,9 +89,9 @@ impl Parts {
         let retiring = pontoon_proxy::port::retire_models(cluster.clone(), directories.clone());
         tasks::spawn(Kind::Critical, "model lists", retiring);
         let nodes = Arc::new(peers.clone());
-        let tracking = peers.workers().losses.clone().track(cluster.clone());
+        let tracking = activity.workers.losses.clone().track(cluster.clone());
         tasks::spawn(Kind::Critical, "lost machines", tracking);
-        let health = Health::start(cluster.clone(), peers.workers().clone());
+        let health = Health::start(cluster.clone(), activity.workers.clone());
         let port = WorkerPort::new(
             identity,
             directories,
@@ -100,7 +102,7 @@ impl Parts {
         );
         replicas.port.get_or_init(|| Arc::downgrade(&port));
         let upstream = cores.with_sidecars(|| Upstream::start(port.clone()));
-        let limiter = Limiter::start(cluster.clone(), peers.usage().clone(), metrics.clone());
+        let limiter = Limiter::start(cluster.clone(), activity.calls.clone(), metrics.clone());
         let balancer = cores.with_sidecars(|| {
             Balancer::start(
                 upstream.clone(),
@@ -109,7 +111,7 @@ impl Parts {
                 &config.region,
             )
         });
-        let usage = peers.traffic().daily.clone();
+        let usage = activity.traffic.daily.clone();
         usage.start(&config.data_dir);
         let sessions = Sessions::start(
             upstream,
@@ -139,6 +141,7 @@ impl Parts {
             config,
             cluster,
             peers,
+            activity,
             port,
             sessions,
             balancer,
@@ -194,6 +197,17 @@ impl Parts {
             data_dir_id: self.cluster.identity().data_dir_id(),
             closes: closes.clone(),
             end_calls: end_calls.clone(),
+            usage: {
+                let daily = self.activity.traffic.daily.clone();
+                Arc::new(move |request| {
+                    let daily = daily.clone();
+                    async move { daily.read(request).await }.boxed()
+                })
+            },
+            traffic: {
+                let traffic = self.activity.traffic.clone();
+                Arc::new(move |request| traffic.history(request))
+            },
             recall: {
                 let balancer = self.balancer.clone();
                 Arc::new(move |request| balancer.recall(request))
@@ -245,6 +259,7 @@ impl Parts {
             link_base: link_base.clone(),
             cluster: self.cluster.clone(),
             peers: self.peers.clone(),
+            activity: self.activity.clone(),
             end: Arc::new(move |id| {
                 let sessions = sessions.clone();
                 async move { sessions.end(id, EndReason::Operator).await }.boxed()

@@ -16,7 +16,7 @@ mod wait_limits;
 pub use request::{CallRequest, Eligible};
 pub use wait_limits::WaitLimits;
 
-use crate::peer::{Counted, Usage};
+use crate::health::{CallCounts, Counted};
 use crate::telemetry::metrics::Metrics;
 use ledger::{Ledger, LimitCheck, Rejection};
 use parking_lot::{Mutex, MutexGuard};
@@ -46,7 +46,7 @@ const BEGUN_MAX: u64 = 100_000;
 pub struct Limiter {
     pub(crate) cluster: Cluster,
     /// The stateless calls of all nodes.
-    pub(crate) usage: Usage,
+    pub(crate) usage: CallCounts,
     metrics: Arc<Metrics>,
     began: Instant,
     /// Held for a few map operations, and only for tenants and versions that have a limit.
@@ -55,7 +55,7 @@ pub struct Limiter {
 
 impl Limiter {
     /// Starts counting the stateless calls of other nodes.
-    pub fn start(cluster: Cluster, usage: Usage, metrics: Arc<Metrics>) -> Arc<Self> {
+    pub fn start(cluster: Cluster, usage: CallCounts, metrics: Arc<Metrics>) -> Arc<Self> {
         let limiter = Arc::new(Self {
             cluster,
             usage,

@@ -6,7 +6,7 @@ use super::pool::Counts;
 use super::unslotted::Unslotted;
 use super::version::{Slot, Version};
 use crate::admission::{Admission, CallRequest, Eligible, WaitLimits};
-use crate::peer::{Counted, CountedCall};
+use crate::health::{Counted, CountedCall};
 use crate::tunnel::{TunnelError, WorkerRef, WorkerStream};
 use crate::upstream::Reuse;
 use pontoon_net::clock;

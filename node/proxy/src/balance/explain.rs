@@ -3,7 +3,7 @@
 use super::Balancer;
 use super::assignment::need;
 use crate::admission::{self, CallRequest};
-use crate::peer::user_key;
+use crate::health::user_key;
 use pontoon_net::clock;
 use pontoon_proto::id::VersionId;
 use pontoon_raft::directory::Directory;

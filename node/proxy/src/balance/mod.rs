@@ -26,7 +26,8 @@ pub(crate) use choice::Preference;
 pub(crate) use conversations::{Conversation, LaterTurn};
 
 use crate::admission::Limiter;
-use crate::peer::{Counted, CountedCall, Peers};
+use crate::health::{Counted, CountedCall};
+use crate::peer::Peers;
 use crate::tunnel::WorkerRef;
 use crate::upstream::{StatelessWorker, Upstream};
 use parking_lot::Mutex;

@@ -4,7 +4,7 @@
 //! Nodes report how long a user has waited for the limit, so that they take turns ([`slots_ceded`]).
 
 use super::queue::User;
-use crate::peer::slots_ceded;
+use crate::health::slots_ceded;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 

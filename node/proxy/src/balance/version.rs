@@ -8,7 +8,7 @@ use super::rank::mix;
 use super::shares::RemoteUsage;
 use super::worker::Credit;
 use crate::health::VersionHealth;
-use crate::peer::{Counted, CountedCall, Usage, user_key};
+use crate::health::{CallCounts, Counted, CountedCall, user_key};
 use crate::tunnel::{CallKind, Tunnel, TunnelError, WorkerStream};
 use crate::upstream::{Reuse, StatelessWorker};
 use parking_lot::{Mutex, MutexGuard};
@@ -36,7 +36,7 @@ const UNSLOTTED_WAITING_MAX: usize = 1_000;
 /// The calls of one version.
 pub(super) struct Version {
     pub(super) id: VersionId,
-    pub(super) usage: Usage,
+    pub(super) usage: CallCounts,
     pool: Mutex<Pool<oneshot::Sender<Slot>>>,
     /// Locked before `pool`, if both are.
     links: Mutex<BTreeMap<WorkerId, Linked>>,
@@ -65,7 +65,7 @@ impl Drop for Linked {
 }
 
 impl Version {
-    pub(super) fn new(id: VersionId, usage: Usage, health: Arc<VersionHealth>) -> Self {
+    pub(super) fn new(id: VersionId, usage: CallCounts, health: Arc<VersionHealth>) -> Self {
         Self {
             id,
             usage,

@@ -5,6 +5,7 @@
 //! workers are ranked. Once a second, [`sweep`] finds stalled calls, and exchanges [`reports`] with the other nodes.
 //! [`losses`] has the workers that have left without a drain, and [`rejected`] those whose key has expired.
 
+mod call_counts;
 mod fleet;
 mod losses;
 mod model;
@@ -18,6 +19,8 @@ mod version;
 mod watch;
 mod worker;
 
+pub use call_counts::{CallCounts, Counted, CountedCall};
+pub(crate) use call_counts::{slots_ceded, user_key};
 pub use fleet::{Facts, Fleet};
 pub use losses::{Departure, Losses, Machine, ModelHashes};
 pub(crate) use model::Recovery;

@@ -28,21 +28,19 @@ pub(crate) mod tests;
 #[cfg(test)]
 mod tests_tls;
 mod transport;
-mod usage;
 
 pub use link::PeerAddress;
 pub use multiplex::Multiplexer;
+pub use pings::Gossip;
 pub use route::Detour;
 pub use serve::regions_applied;
 pub use serve::{
     AdmitHandler, ClosesHandler, DiagnoseHandler, DiagnosisFile, EndCallsHandler, GreetHandler,
-    HandOverHandler, Handlers, PassHandler, ReachHandler, RecallHandler, RelayHandler, incoming,
-    serve,
+    HandOverHandler, Handlers, PassHandler, ReachHandler, RecallHandler, RelayHandler,
+    TrafficHandler, UsageHandler, incoming, serve,
 };
 
-use crate::health::Reports;
 use crate::relay;
-use crate::telemetry::traffic::Traffic;
 use arc_swap::ArcSwap;
 use catalogs::Catalogs;
 use copies::StaleCopyCheck;
@@ -67,16 +65,14 @@ use pontoon_raft::placement::failure_tolerance;
 use route::Route;
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout_at;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
-pub use usage::{Counted, CountedCall, Usage};
-pub(crate) use usage::{slots_ceded, user_key};
 
 /// The maximum size of a message between nodes.
 ///
@@ -151,9 +147,7 @@ struct Inner {
     routes: Mutex<BTreeMap<NodeId, Route>>,
     pings: Pings,
     copies: StaleCopyCheck,
-    usage: Usage,
-    traffic: Traffic,
-    workers: Reports,
+    gossip: OnceLock<Box<dyn Gossip>>,
     catalogs: Catalogs,
     records: second_cluster::Records,
 }
@@ -171,9 +165,7 @@ impl Peers {
             routes: Mutex::default(),
             pings: Pings::default(),
             copies: StaleCopyCheck::new(),
-            usage: Usage::default(),
-            traffic: Traffic::default(),
-            workers: Reports::default(),
+            gossip: OnceLock::new(),
             records: second_cluster::Records::default(),
             catalogs: Catalogs::default(),
         }));
@@ -267,11 +259,6 @@ impl Peers {
     /// The minimum of a node's recent round trips, which excludes delays from load. `None` until it has responded a few times.
     pub fn distance(&self, node: NodeId) -> Option<Duration> {
         self.0.pings.distance(node)
-    }
-
-    /// The counts of stateless calls at all nodes.
-    pub fn usage(&self) -> &Usage {
-        &self.0.usage
     }
 
     /// A node's state from its last ping response; `None` if it is unresponsive.
@@ -391,16 +378,6 @@ impl Peers {
         self.call(to, Class::Rest, within, |channel| async move {
             peer_client(channel).end_calls(request).await
         })
-    }
-
-    /// Call statistics per function at this node, and the recent failures at other nodes.
-    pub fn traffic(&self) -> &Traffic {
-        &self.0.traffic
-    }
-
-    /// The problems of workers at all nodes.
-    pub fn workers(&self) -> &Reports {
-        &self.0.workers
     }
 
     /// Asks a node to return idle credits to a sidecar. The envelope is filled in here.

@@ -7,7 +7,7 @@ use pontoon_net::clock;
 use pontoon_net::tasks;
 use pontoon_proto::grpc::strip_code;
 use pontoon_proto::id::NodeId;
-use pontoon_proto::peer::NodeState;
+use pontoon_proto::peer::{NodeState, PingReply};
 use pontoon_raft::group::network::Unreachable;
 use pontoon_raft::wakes;
 use std::collections::BTreeMap;
@@ -32,6 +32,18 @@ const SILENT: u32 = 3;
 /// replication, and get no detour (O-DET-1).
 const PADDED_EVERY: u64 = 8;
 const PADDING: &[u8] = &[0; 2048];
+
+/// The reports that pings exchange besides the nodes' states. A slow implementation inflates the measured round trips.
+pub trait Gossip: Send + Sync + 'static {
+    /// Adds this node's reports to its response.
+    fn fill(&self, reply: &mut PingReply);
+
+    /// Takes another node's response, which is empty if the ping has failed.
+    fn receive(&self, node: NodeId, reply: &PingReply);
+
+    /// Takes all responses of a round, and the nodes that are still `known`.
+    fn end_round(&self, known: &[NodeId], replies: Vec<PingReply>);
+}
 
 /// The ping results of all other nodes.
 #[derive(Default)]
@@ -201,6 +213,11 @@ impl Peers {
 }
 
 impl Peers {
+    /// Makes the pings exchange these reports. Only the first call has an effect.
+    pub fn set_gossip(&self, gossip: impl Gossip) {
+        self.0.gossip.get_or_init(|| Box::new(gossip));
+    }
+
     /// For how long a node has neither responded to a ping nor sent one. A pause of this process doesn't count.
     pub fn silence(&self, node: NodeId) -> Duration {
         let Pings {
@@ -222,6 +239,30 @@ impl Peers {
     /// Records a ping from another node.
     pub(super) fn note_ping(&self, node: NodeId) {
         self.0.pings.received.lock().insert(node, clock::now());
+    }
+
+    /// Pings a node, and records the result. Returns its response, which is empty if the ping has failed.
+    async fn poll(&self, node: NodeId, padding: &'static [u8]) -> PingReply {
+        let asked = clock::now();
+        let result = self.padded_hello(node, EVERY, padding).await;
+        self.report_refusal(node, result.as_ref().err());
+        self.report_silence(node, result.as_ref().err());
+        let (reply, rtt) = result.ok().unzip();
+        let mut reply = reply.unwrap_or_default();
+        if let Some(gossip) = self.0.gossip.get() {
+            gossip.receive(node, &reply);
+        }
+        let last = rtt.map(|rtt| LastPing {
+            rtt,
+            least: None,
+            alike: 1,
+            recent: Default::default(),
+            asked,
+            state: reply.state.take(),
+            offers: std::mem::take(&mut reply.round_trips_us),
+        });
+        self.0.pings.note(node, last);
+        reply
     }
 
     /// Logs when a peer becomes unresponsive, and when it recovers.
@@ -254,42 +295,14 @@ pub(super) fn start(peers: &Peers) {
             let peers = Peers(inner);
             let known = peers.known();
             peers.0.pings.table().retain(|node, _| known.contains(node));
-            peers.0.workers.retain(&known);
-            peers.0.usage.retain(|node| known.contains(node));
             // On such a path it stalls the connection, which is only of use if there can be a detour.
             let is_padded = round.is_multiple_of(PADDED_EVERY) && peers.0.pings.table().len() > 1;
             let padding = if is_padded { PADDING } else { &[] };
-            let failures = join_all(known.into_iter().map(|node| {
-                let peers = &peers;
-                async move {
-                    let asked = clock::now();
-                    let answer = peers.padded_hello(node, EVERY, padding).await;
-                    peers.report_refusal(node, answer.as_ref().err());
-                    peers.report_silence(node, answer.as_ref().err());
-                    let beat = answer.map(|(reply, rtt)| {
-                        peers.0.workers.losses.receive(&reply.departures);
-                        let beat = LastPing {
-                            rtt,
-                            least: None,
-                            alike: 1,
-                            recent: Default::default(),
-                            asked,
-                            state: reply.state,
-                            offers: reply.round_trips_us,
-                        };
-                        (beat, (reply.calls, reply.failures, reply.workers))
-                    });
-                    let (beat, counts) = beat.ok().unzip();
-                    let (calls, failures, workers) = counts.unwrap_or_default();
-                    peers.0.workers.receive(node, &workers);
-                    peers.0.usage.record(node, calls);
-                    peers.0.pings.note(node, beat);
-                    failures
-                }
-            }))
-            .await;
+            let replies = join_all(known.into_iter().map(|node| peers.poll(node, padding))).await;
             peers.check_routes();
-            peers.0.traffic.set_failures_elsewhere(&failures.concat());
+            if let Some(gossip) = peers.0.gossip.get() {
+                gossip.end_round(&peers.known(), replies);
+            }
         }
     });
 }

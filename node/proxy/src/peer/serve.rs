@@ -31,6 +31,7 @@ use pontoon_raft::identity::GreetOutcome;
 use pontoon_raft::member::DataDirId;
 use prost::Message as _;
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -84,6 +85,13 @@ pub type ClosesHandler = Arc<dyn Fn(&pb::ClosesRequest) -> pb::ClosesReply + Sen
 /// Ends the calls at this node that a request selects.
 pub type EndCallsHandler = Arc<dyn Fn(&pb::EndCallsRequest) -> pb::EndCallsReply + Send + Sync>;
 
+/// Reads this node's daily totals.
+pub type UsageHandler =
+    Arc<dyn Fn(pb::UsageRequest) -> BoxFuture<'static, io::Result<pb::UsageRows>> + Send + Sync>;
+
+/// Returns this node's calls of the last hour.
+pub type TrafficHandler = Arc<dyn Fn(&pb::TrafficRequest) -> pb::TrafficReply + Send + Sync>;
+
 /// Returns idle credits to a sidecar, for calls that wait at another node.
 pub type RecallHandler = Arc<dyn Fn(&pb::RecallRequest) + Send + Sync>;
 
@@ -116,6 +124,10 @@ pub struct Handlers {
     pub closes: ClosesHandler,
     /// Ends calls for an operator.
     pub end_calls: EndCallsHandler,
+    /// The daily totals.
+    pub usage: UsageHandler,
+    /// The calls of the last hour.
+    pub traffic: TrafficHandler,
     /// Returns idle credits.
     pub recall: RecallHandler,
     /// Leadership transfers.
@@ -328,7 +340,7 @@ impl Peer for PeerService {
         if let Some(from) = from {
             self.peers.note_ping(from);
         }
-        Ok(Response::new(pb::PingReply {
+        let mut reply = pb::PingReply {
             name: me.name.clone(),
             node: u64::from(at.node.0),
             boot: at.boot,
@@ -343,9 +355,6 @@ impl Peer for PeerService {
                 .zip(request.age)
                 .and_then(|(node, age)| self.peers.0.copies.record(node, age)),
             says_regions: true,
-            calls: self.peers.0.usage.own(),
-            failures: self.peers.0.traffic.own_failures(),
-            workers: self.peers.0.workers.own(),
             regions_applied: self
                 .cluster
                 .as_ref()
@@ -354,13 +363,17 @@ impl Peer for PeerService {
             catalog_leader: self.catalog_leader(),
             round_trips_us: self.offer_detours(&request.unreached),
             padding: request.padding,
-            departures: self.peers.0.workers.losses.own(),
             catalog_generations: self
                 .cluster
                 .as_ref()
                 .map(Cluster::catalog_generations)
                 .unwrap_or_default(),
-        }))
+            ..pb::PingReply::default()
+        };
+        if let Some(gossip) = self.peers.0.gossip.get() {
+            gossip.fill(&mut reply);
+        }
+        Ok(Response::new(reply))
     }
 
     async fn pass(
@@ -506,7 +519,7 @@ impl Peer for PeerService {
         let caller = request.extensions().get::<Caller>();
         self.peers
             .admit(caller, request.get_ref().envelope.as_ref())?;
-        let rows = self.peers.0.traffic.daily.read(request.into_inner()).await;
+        let rows = (self.handlers.usage)(request.into_inner()).await;
         rows.map(Response::new)
             .map_err(|error| Status::internal(error.to_string()))
     }
@@ -518,9 +531,7 @@ impl Peer for PeerService {
         let caller = request.extensions().get::<Caller>();
         self.peers
             .admit(caller, request.get_ref().envelope.as_ref())?;
-        Ok(Response::new(
-            self.peers.0.traffic.history(request.get_ref()),
-        ))
+        Ok(Response::new((self.handlers.traffic)(request.get_ref())))
     }
 
     async fn hand_over(

@@ -110,6 +110,8 @@ pub(super) fn start(
         admit: Arc::new(|_| async { Err(Status::unavailable("not here")) }.boxed()),
         data_dir_id: [7; 16],
         closes: Arc::new(|_| pb::ClosesReply::default()),
+        usage: Arc::new(|_| async { Ok(pb::UsageRows::default()) }.boxed()),
+        traffic: Arc::new(|_| pb::TrafficReply::default()),
         recall: Arc::new(|_| ()),
         end_calls: Arc::new(|_| pb::EndCallsReply::default()),
         hand_over: Arc::new(|_, _| async { Ok(()) }.boxed()),

@@ -5,6 +5,7 @@
 //! [`metrics`] counts sessions, tunnels and relays. [`history`] keeps recent events for `pontoon session explain`.
 
 pub(crate) mod access_log;
+pub mod activity;
 pub mod close;
 pub mod counters;
 pub(crate) mod history;

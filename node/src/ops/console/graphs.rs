@@ -43,7 +43,7 @@ pub(super) async fn traffic_of_all_nodes(
             .then(|| peers.traffic_at(node, request.clone(), TIMEOUT));
         async move { history?.await.ok() }
     };
-    let own = peers.traffic().history(request);
+    let own = admin.activity.traffic.history(request);
     admin.with_other_nodes(own, history_at).await
 }
 

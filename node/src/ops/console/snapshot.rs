@@ -157,7 +157,7 @@ impl ClusterSnapshot {
             )
         });
         let local = admin.cluster.local_catalog();
-        let statuses = admin::function_statuses(&admin.cluster, &admin.peers);
+        let statuses = admin::function_statuses(&admin.cluster, &admin.activity);
         let rows = admin.rows(&local, local.functions().map(|one| one.id), &statuses);
         Ok(ClusterSnapshot {
             verdict: PageHeadline {
@@ -407,7 +407,7 @@ fn missing(admin: &admin::Context, catalog: &Catalog, seen: &ClusterView) -> Opt
     };
     match () {
         () if !seen.workers.is_empty() => None,
-        () if admin.peers.workers().losses.has_seen_worker() || has_used_key() => None,
+        () if admin.activity.workers.losses.has_seen_worker() || has_used_key() => None,
         () if catalog.tenants().next().is_none() => Some("tenant"),
         () if catalog.functions().next().is_none() => Some("function"),
         () if catalog.versions().next().is_none() => Some("version"),

@@ -2,14 +2,14 @@
 //! slots.
 //!
 //! Each version has a [`Queue`], as for stateless calls. While that is not empty, a task serves it after each of its [`changes`].
-//! It also reports which users wait for their limit, so that the nodes take turns ([`crate::peer::slots_ceded`]).
+//! It also reports which users wait for their limit, so that the nodes take turns ([`crate::health::slots_ceded`]).
 
 use super::Sessions;
 use super::changes;
 use super::placement::{Claimed, Placement, Site};
 use crate::admission::CallRequest;
 use crate::balance::queue::{Place, Queue, User, decrement};
-use crate::peer::{Counted, user_key};
+use crate::health::{Counted, user_key};
 use crate::tunnel::CallKind;
 use futures::future::select_all;
 use parking_lot::Mutex;

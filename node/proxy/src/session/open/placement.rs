@@ -10,7 +10,7 @@ use crate::admission::route::{self, Candidate};
 use crate::admission::{self, CallRequest};
 use crate::balance::rank::{CandidateFacts, Offer, Rank, Tier, rank};
 use crate::health::{HealthState, HealthStates};
-use crate::peer::{slots_ceded, user_key};
+use crate::health::{slots_ceded, user_key};
 use crate::tunnel::CallKind;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;

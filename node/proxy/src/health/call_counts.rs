@@ -79,7 +79,7 @@ const BY: usize = 3;
 
 /// The counts of all nodes. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Usage(Arc<Mutex<State>>);
+pub struct CallCounts(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -140,11 +140,11 @@ struct ReportedCount {
 /// A guard that counts a call until it is dropped.
 #[derive(Debug)]
 pub struct CountedCall {
-    usage: Usage,
+    usage: CallCounts,
     by: [Option<Counted>; BY],
 }
 
-impl Usage {
+impl CallCounts {
     /// Counts a call.
     pub fn count(&self, by: [Option<Counted>; BY]) -> CountedCall {
         let now = clock::now();
@@ -219,7 +219,7 @@ impl Usage {
     }
 
     /// This node's counters, for a ping response.
-    pub(super) fn own(&self) -> Vec<CallCount> {
+    pub(crate) fn own(&self) -> Vec<CallCount> {
         let mut state = self.lock();
         state.forget_idle();
         let told = state.own.iter().map(|(of, count)| {
@@ -248,7 +248,7 @@ impl Usage {
     }
 
     /// Replaces a peer's counters. `told` is empty if the peer did not respond.
-    pub(super) fn record(&self, node: NodeId, told: Vec<CallCount>) {
+    pub(crate) fn record(&self, node: NodeId, told: Vec<CallCount>) {
         let mut state = self.lock();
         let waits = told
             .iter()
@@ -298,7 +298,7 @@ impl Usage {
     }
 
     /// Forgets the reports of removed nodes, which no ping would replace, and idle counters, which a single node never reports.
-    pub(super) fn retain(&self, is_member: impl Fn(&NodeId) -> bool) {
+    pub(crate) fn retain(&self, is_member: impl Fn(&NodeId) -> bool) {
         let mut state = self.lock();
         state.forget_idle();
         state.others.retain(|node, _| is_member(node));
@@ -337,7 +337,7 @@ mod tests {
 
     #[test]
     fn nodes_know_each_others_calls_and_how_many_have_begun() {
-        let [here, there] = [(); 2].map(|()| Usage::default());
+        let [here, there] = [(); 2].map(|()| CallCounts::default());
         let tenant = Counted::Tenant(TenantId::from_random([1; 16]));
         let version = Counted::Version(VersionId::from_random([2; 16]));
         let first = there.count([Some(tenant), Some(version), None]);
@@ -364,7 +364,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn node_without_peers_forgets_idle_counters() {
-        let usage = Usage::default();
+        let usage = CallCounts::default();
         let [busy, idle] = [1, 2].map(|id| Counted::Version(VersionId::from_random([id; 16])));
         let worker = Counted::Worker(WorkerId::from_random([4; 16]));
         let _in_flight = usage.count([Some(busy), None, None]);
@@ -378,7 +378,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn removed_node_leaves_no_calls_and_no_waits() {
-        let [here, there] = [(); 2].map(|()| Usage::default());
+        let [here, there] = [(); 2].map(|()| CallCounts::default());
         let user = [1; 16];
         let _call = there.count([Some(Counted::User(user)), None, None]);
         there.set_wait(user, Some(clock::now()));
