@@ -90,7 +90,7 @@ pub struct Resume {
 pub struct RoundTrip {
     /// The shortest sample: the path without queues. It limits windows.
     pub min: Duration,
-    /// The recent average. Timeouts follow it.
+    /// The median of the last samples. Timeouts follow it.
     pub smoothed: Duration,
 }
 
@@ -101,6 +101,21 @@ impl RoundTrip {
             min: sample,
             smoothed: sample,
         }
+    }
+
+    /// The first estimate of a link whose CONNECT has taken `sample`. That may have spanned an outage, so until a ping confirms
+    /// it, it counts only up to the control stream's round trip, or the longest between two nodes.
+    pub fn of_connect(sample: Duration, of_control: Duration) -> Self {
+        const BETWEEN_NODES_MAX: Duration = Duration::from_millis(400);
+        Self {
+            min: sample,
+            smoothed: sample.min(of_control.max(BETWEEN_NODES_MAX)),
+        }
+    }
+
+    /// Whether a ping should confirm it.
+    pub fn is_doubtful(&self) -> bool {
+        self.smoothed < self.min
     }
 }
 

@@ -30,6 +30,8 @@ pub enum LivenessStatus {
 #[derive(Debug)]
 pub struct Liveness {
     round_trip: RoundTrip,
+    /// The last two samples, oldest first. The estimate is their median with the next, so that one outage does not inflate it.
+    samples: [Duration; 2],
     /// When bytes last arrived.
     received: Duration,
     pings: u64,
@@ -40,8 +42,10 @@ pub struct Liveness {
 impl Liveness {
     /// A link that was dialed at time zero, with a first estimate of its round trip.
     pub fn new(round_trip: Duration) -> Self {
+        let round_trip = round_trip.min(SAMPLE_MAX);
         Self {
-            round_trip: RoundTrip::of_sample(round_trip.min(SAMPLE_MAX)),
+            round_trip: RoundTrip::of_sample(round_trip),
+            samples: [Duration::ZERO, round_trip],
             received: Duration::ZERO,
             pings: 0,
             pinged: None,
@@ -59,6 +63,8 @@ impl Liveness {
             min: min.min(SAMPLE_MAX),
             smoothed: smoothed.min(SAMPLE_MAX),
         };
+        // The next sample can confirm this estimate or lower it.
+        self.samples = [Duration::ZERO, min.max(smoothed).min(SAMPLE_MAX)];
     }
 
     /// Records that bytes have arrived.
@@ -85,9 +91,12 @@ impl Liveness {
         let sent = self.pinged.take_if(|_| number == self.pings);
         let sample = sent.map(|sent| now.saturating_sub(sent));
         if let Some(sample) = sample.filter(|sample| *sample <= SAMPLE_MAX) {
-            let RoundTrip { min, smoothed } = &mut self.round_trip;
-            *min = sample.min(*min);
-            *smoothed = (*smoothed + sample) / 2;
+            let [older, newer] = self.samples;
+            self.samples = [newer, sample];
+            self.round_trip = RoundTrip {
+                min: sample.min(self.round_trip.min),
+                smoothed: sample.clamp(older.min(newer), older.max(newer)),
+            };
         }
     }
 

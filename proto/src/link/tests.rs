@@ -169,8 +169,31 @@ fn round_trip_ignores_outages_and_old_pongs() {
     liveness.ping(ms(20_000));
     liveness.pong(ms(20_001), 1);
     assert_eq!(liveness.round_trip().smoothed, ms(100));
-    liveness.pong(ms(20_300), 2);
-    let min = ms(100);
-    let smoothed = ms(200);
-    assert_eq!(liveness.round_trip(), RoundTrip { min, smoothed });
+    liveness.pong(ms(20_030), 2);
+    assert_eq!(liveness.round_trip(), RoundTrip::of_sample(ms(30)));
+}
+
+#[test]
+fn k_con_8_only_two_slow_samples_raise_the_round_trip() {
+    for (connect, pings, expected) in [
+        (40, &[2_500][..], 40),
+        (40, &[40, 2_500, 40, 40, 2_500], 40),
+        (40, &[2_500, 2_500], 2_500),
+        (40, &[2_500, 2_500, 40], 2_500),
+        (2_500, &[], 400),
+        (2_500, &[40], 40),
+        (2_500, &[2_500], 2_500),
+    ] {
+        let mut liveness = Liveness::new(ms(connect));
+        liveness.set_round_trip(RoundTrip::of_connect(ms(connect), ms(40)));
+        for sample in pings {
+            let number = liveness.ping(ms(0)).unwrap();
+            liveness.pong(ms(*sample), number);
+        }
+        assert_eq!(
+            liveness.round_trip().smoothed,
+            ms(expected),
+            "{connect}, {pings:?}"
+        );
+    }
 }

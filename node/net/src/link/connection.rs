@@ -77,6 +77,9 @@ impl Link {
         };
         link.liveness.set_round_trip(round_trip);
         link.send(&Frame::RoundTrip(link.round_trip()));
+        if round_trip.is_doubtful() {
+            link.ping();
+        }
         link
     }
 

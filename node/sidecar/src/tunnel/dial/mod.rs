@@ -618,7 +618,7 @@ async fn exchange(
         stream,
         read_ahead: read[length..].into(),
         address: url.to_owned(),
-        round_trip: RoundTrip::of_sample(sent.elapsed()),
+        round_trip: RoundTrip::of_connect(sent.elapsed(), incarnation.round_trip()),
         instance: incarnation.instance,
         support: order.support,
     })

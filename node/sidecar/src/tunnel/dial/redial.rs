@@ -54,7 +54,7 @@ pub(super) struct Redial<'a> {
     pub(super) order: TunnelRequest,
     /// The address of the current link.
     pub(super) current: Arc<str>,
-    /// Of the current link. `min` exceeds `smoothed` if that link is a resume with a slow CONNECT.
+    /// Of the current link.
     pub(super) round_trip: RoundTrip,
     pub(super) reason: Reason,
 }
@@ -116,12 +116,6 @@ impl Redial<'_> {
         let mut backoff = Backoff::new(Duration::from_millis(100), timeouts::REDIAL / 2);
         let mut next = clock::now() + FIRST_DELAY;
         let mut is_paused = false;
-        // A link with a slow CONNECT is replaced early, but its node may really be that slow, and gets the full time to respond.
-        let RoundTrip { min, smoothed } = self.round_trip;
-        let response_due = match self.reason {
-            Reason::Unresponsive(_) => clock::now() + 4 * min.saturating_sub(smoothed),
-            _ => since,
-        };
         loop {
             tokio::select! {
                 biased;
@@ -138,9 +132,7 @@ impl Redial<'_> {
                 () = sleep_until(next) => {
                     // A paused process continues with its streams (H-10).
                     let waits = is_paused && since.elapsed() < timeouts::NODE_PAUSED;
-                    if !waits && self.incarnation.has_lost_node(since, 8 * smoothed.max(min)) {
-                        // A response cancels this dial.
-                        sleep_until(response_due).await;
+                    if !waits && self.incarnation.has_lost_node(since, 8 * self.round_trip.smoothed) {
                         return Err(io::Error::new(io::ErrorKind::TimedOut, "the entry node is unreachable"));
                     }
                     if rounds.len() < ROUNDS_MAX { rounds.push(self.round(routes())); }
@@ -199,7 +191,6 @@ impl Redial<'_> {
         let mut options = super::connect_options(incarnation, &accepted);
         // A paused node must be recognized before it counts as lost (H-10).
         options.has_fallback = false;
-        let began = clock::now();
         let stream = reach(incarnation, address, order.protocol, options).await;
         let stream = stream.map_err(|error| {
             if accepted.into_inner() && error.kind() == io::ErrorKind::TimedOut {
@@ -208,16 +199,12 @@ impl Redial<'_> {
                 Attempt::NotReached(error.kind())
             }
         })?;
-        let plausible = began.elapsed().max(self.round_trip.smoothed);
         let connected = connect(incarnation, stream, address, order).await;
-        let mut connection = connected.map_err(|error| match Status::of(&error) {
+        let connection = connected.map_err(|error| match Status::of(&error) {
             Some(code) => Attempt::Status(code),
             None if error.kind() == io::ErrorKind::TimedOut => Attempt::NoResponse,
             None => Attempt::NotReached(error.kind()),
         })?;
-        // A CONNECT that took longer than the handshakes and the previous link may have measured an outage, which would delay
-        // the detection of the next one. `min` stays, because it limits windows and never rises.
-        connection.round_trip.smoothed = connection.round_trip.smoothed.min(plausible);
         Ok(connection.into_link())
     }
 }
