@@ -4,24 +4,23 @@
 //! The order matters: the key, the hello, the registration, the release of stale sessions, and only then the proposal, because
 //! sessions are bound to the worker from its commit on. A *provisional* stream gets its welcome first, because there is no quorum.
 
-use super::control::Control;
+use super::control::{Control, StreamEnd};
 use super::directories::{Directories, Grant, KeyRejection, is_bound};
 use super::floor;
 use super::hello::{
     AcceptedHello, Rejection, accept_hello, changed, invalid_key, lost, malformed, read_directory,
     replaced, shown, unavailable,
 };
-use super::sidecars::{NewStream, QUEUE, Report, Sender, try_send};
+use super::sidecars::{NewStream, QUEUE, Sender, try_send};
 use super::unauthenticated::ConnectionPermit;
 use super::{WorkerPort, rollback, takeover};
 use crate::health::RejectedFor;
 use crate::timeouts;
-use futures::StreamExt as _;
-use pontoon_net::{clock, tasks};
+use futures::{FutureExt as _, StreamExt as _};
+use pontoon_net::tasks;
 use pontoon_proto::connect;
 use pontoon_proto::grpc::Replies;
 use pontoon_proto::id::{RequestId, WorkerId};
-use pontoon_proto::peer::pass_reply::Outcome;
 use pontoon_proto::worker::refused::Reason;
 use pontoon_proto::worker::sidecar_message::Message;
 use pontoon_proto::worker::worker_server::Worker;
@@ -30,7 +29,6 @@ use pontoon_proto::worker::{
 };
 use pontoon_raft::directory::Directory;
 use std::collections::BTreeSet;
-use std::mem::discriminant;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -153,23 +151,37 @@ async fn attach<'a>(
         let control = Control::new(port, hello, sender.clone(), registration);
         return Ok(Attached::Running(Box::new(control)));
     }
-    let stale = stale_sessions(directories, &hello).await?;
-    let has_stale = !stale.is_empty();
     let mut control = Box::new(Control::new(port, hello, sender.clone(), registration));
-    let mut statuses = Vec::new();
+    let inbound = request.get_mut();
+    let recorded = record(port, &mut control, inbound).await;
+    if recorded.is_err() {
+        // The sidecar reports its worker's death only once.
+        while let Some(received) = inbound.message().now_or_never()
+            && control.receive(received).is_none()
+        {}
+    }
+    recorded.map(|()| Attached::Running(control))
+}
+
+/// Has the sidecar release its stale sessions, records its worker in the directory, and welcomes it.
+async fn record(
+    port: &WorkerPort,
+    control: &mut Control<'_>,
+    inbound: &mut Streaming<SidecarMessage>,
+) -> Result<(), Rejection> {
+    let directories = &*port.directories;
+    control.unreleased = stale_sessions(directories, &control.hello).await?;
+    let has_stale = !control.unreleased.is_empty();
     if has_stale {
-        let welcome = welcome(port, &control.hello, &stale);
+        let welcome = welcome(port, &control.hello, &control.unreleased);
         control.registration.welcome(welcome);
-        let released = await_releases(request.get_mut(), stale, &mut control);
-        let released = timeout(timeouts::HELLO, released).await;
-        statuses = released
-            .map_err(|_| unavailable("timed out waiting for sessions to be released"))??;
+        let released = timeout(timeouts::HELLO, await_releases(inbound, control)).await;
+        released.map_err(|_| unavailable("timed out waiting for sessions to be released"))??;
     }
     control.admit().await?;
-    for message in statuses {
-        control.end = control.end.or(control.handle(message));
-    }
-    if !has_stale {
+    if has_stale {
+        control.sync_status();
+    } else {
         let welcome = Welcome {
             inherited: takeover::inherited(directories, &control.hello).await?,
             ..welcome(port, &control.hello, &BTreeSet::new())
@@ -178,7 +190,7 @@ async fn attach<'a>(
     }
     // A repeated attach must not take the worker back from a later sidecar.
     control.hello.succession = Succession::Unspecified;
-    Ok(Attached::Running(control))
+    Ok(())
 }
 
 /// Whether a sidecar with sessions is welcome although its directory has no quorum, so that it can confirm resumes (C-RSM-8c). A
@@ -350,45 +362,19 @@ fn welcome(port: &WorkerPort, hello: &AcceptedHello, stale: &BTreeSet<RequestId>
     }
 }
 
-/// Waits until the sidecar has confirmed the end of these sessions. Returns the last status message of each kind that arrived
-/// meanwhile, because the sidecar sends those only once. Reports take effect immediately.
+/// Handles the sidecar's messages until it has confirmed the end of its stale sessions.
 async fn await_releases(
     inbound: &mut Streaming<SidecarMessage>,
-    mut sessions: BTreeSet<RequestId>,
     control: &mut Control<'_>,
-) -> Result<Vec<Message>, Rejection> {
-    let mut statuses = Vec::new();
-    while !sessions.is_empty() {
-        let Ok(Some(received)) = inbound.message().await else {
-            return Err(unavailable("the stream failed"));
-        };
-        control.received = clock::now();
-        match received.message {
-            Some(Message::SessionEnded(ended)) => {
-                if let Some(id) = RequestId::from_slice(&ended.request_id) {
-                    sessions.remove(&id);
-                    let report = Report::SessionEnded(id);
-                    control.registration.report(&report, Outcome::Passed);
-                }
-                if ended.lost {
-                    control.session_ended(&ended);
-                }
-            }
-            Some(report @ Message::DialFailed(_)) => control.end = control.handle(report),
-            Some(
-                status @ (Message::Health(_)
-                | Message::Models(_)
-                | Message::Draining(_)
-                | Message::Undraining(_)
-                | Message::Stopping(_)
-                | Message::WorkerDead(_)),
-            ) => {
-                statuses.retain(|older| discriminant(older) != discriminant(&status));
-                statuses.push(status);
-            }
-            // These are repeated later, or useless before the attach.
-            Some(Message::Hello(_) | Message::Pong(_) | Message::Holding(_)) | None => {}
+) -> Result<(), Rejection> {
+    while !control.unreleased.is_empty() {
+        match control.receive(inbound.message().await) {
+            None => {}
+            // The directory records a stop only for an attached sidecar.
+            end @ Some(StreamEnd::SidecarStopped) => control.end = end,
+            Some(StreamEnd::WorkerDead) => return Err(lost(control.hello.grant.version)),
+            Some(_) => return Err(unavailable("the stream failed")),
         }
     }
-    Ok(statuses)
+    Ok(())
 }

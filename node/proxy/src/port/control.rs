@@ -31,12 +31,12 @@ use pontoon_proto::worker::{
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Command, DrainReason, EndReason};
 use pontoon_raft::wakes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
-use tonic::Streaming;
+use tonic::{Status, Streaming};
 
 /// How often the sidecar's status is compared with the replica.
 const SYNC_INTERVAL: Duration = Duration::from_secs(2);
@@ -117,8 +117,10 @@ pub(super) struct Control<'a> {
     /// The worker is in this node's table of stateless workers.
     is_published: bool,
     began: Instant,
+    /// The stale sessions that the sidecar must release before its attach.
+    pub(super) unreleased: BTreeSet<RequestId>,
     /// When the last message arrived.
-    pub(super) received: Instant,
+    received: Instant,
     heartbeat: Heartbeat,
     /// The sidecar's count, from its last pong.
     resumed_tunnels: u64,
@@ -201,6 +203,7 @@ impl<'a> Control<'a> {
             attached: None,
             is_published: false,
             began: clock::now(),
+            unreleased: BTreeSet::new(),
             received: clock::now(),
             resumed_tunnels: 0,
             updated: None,
@@ -279,17 +282,12 @@ impl<'a> Control<'a> {
             tokio::select! {
                 end = &mut ended => return Ok(end),
                 () = silence.expired() => return Ok(StreamEnd::Unresponsive),
-                received = inbound.message() => match received {
-                    Ok(Some(received)) => {
-                        silence = self.silence_timer();
-                        self.received = clock::now();
-                        if let Some(end) = received.message.and_then(|message| self.handle(message)) {
-                            return Ok(end);
-                        }
+                received = inbound.message() => {
+                    silence = self.silence_timer();
+                    if let Some(end) = self.receive(received) {
+                        return Ok(end);
                     }
-                    Ok(None) => return Ok(StreamEnd::SidecarClosed),
-                    Err(_) => return Ok(StreamEnd::Broken),
-                },
+                }
                 Ok(()) = boots.changed() => {
                     port.tickets.set_boot(*boots.borrow_and_update());
                     self.publish();
@@ -446,8 +444,22 @@ impl<'a> Control<'a> {
         Some(connected.count() as u32)
     }
 
-    /// Handles one message. Returns the reason if it ends the stream.
-    pub(super) fn handle(&mut self, message: Message) -> Option<StreamEnd> {
+    /// Handles everything that follows the hello, before and after the attach. Returns the reason if the stream has ended.
+    pub(super) fn receive(
+        &mut self,
+        received: Result<Option<SidecarMessage>, Status>,
+    ) -> Option<StreamEnd> {
+        match received {
+            Ok(Some(received)) => {
+                self.received = clock::now();
+                self.handle(received.message?)
+            }
+            Ok(None) => Some(StreamEnd::SidecarClosed),
+            Err(_) => Some(StreamEnd::Broken),
+        }
+    }
+
+    fn handle(&mut self, message: Message) -> Option<StreamEnd> {
         let worker = self.hello.worker;
         match message {
             Message::Hello(_) => return Some(StreamEnd::SecondHello),
@@ -549,10 +561,11 @@ impl<'a> Control<'a> {
 
     /// The sidecar has ended a session. It ends in the directory too if its worker process has exited, or if all its nodes are
     /// lost, so that no client knows it (H-15).
-    pub(super) fn session_ended(&self, ended: &SessionEnded) {
+    fn session_ended(&mut self, ended: &SessionEnded) {
         let Some(id) = RequestId::from_slice(&ended.request_id) else {
             return;
         };
+        self.unreleased.remove(&id);
         self.registration
             .report(&Report::SessionEnded(id), Outcome::Passed);
         let worker = self.hello.worker;
@@ -598,7 +611,7 @@ impl<'a> Control<'a> {
 
     /// Proposes the drain reasons in which the replica and the sidecar differ, and probes a worker whose tunnels failed (H-27):
     /// it gets few opens or none that could show its recovery.
-    fn sync_status(&mut self) {
+    pub(super) fn sync_status(&mut self) {
         let worker = self.hello.worker;
         let region = self.hello.region;
         let replica = self.replica();

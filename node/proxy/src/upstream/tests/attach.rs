@@ -12,7 +12,7 @@ use pontoon_proto::worker::sidecar_message::Message;
 use pontoon_proto::worker::worker_client::WorkerClient;
 use pontoon_proto::worker::{
     Draining, Health, HeldSession, Hello, NodeMessage, SessionEnded, SidecarMessage, Stopping,
-    Undraining,
+    Undraining, WorkerDead,
 };
 use pontoon_raft::directory::command::{DrainReason, EndReason};
 use tonic::Streaming;
@@ -117,6 +117,36 @@ async fn session_whose_process_is_reported_lost_during_the_attach_ends() {
     .await;
     assert_eq!(reason, EndReason::WorkerLost);
     assert!(!group.directory().is_unreachable(worker));
+}
+
+#[tokio::test]
+async fn death_of_a_worker_is_recorded_although_the_attach_is_not_completed() {
+    let group = Group::new(1);
+    let nodes = [Node::start(&group, 1).await, Node::start(&group, 2).await];
+    let worker = WorkerId::from_random(random::bytes());
+    let _first = control_stream(&nodes[0], hello(worker), Vec::new()).await;
+    attached_at(&group, 1).await;
+    let never_released = HeldSession {
+        request_id: RequestId::mint(HOME, random::bytes())
+            .to_bytes()
+            .to_vec()
+            .into(),
+        ..HeldSession::default()
+    };
+    let hello = Hello {
+        held: vec![never_released],
+        ..hello(worker)
+    };
+    let _second = control_stream(
+        &nodes[1],
+        hello,
+        vec![Message::WorkerDead(WorkerDead::default())],
+    )
+    .await;
+    until("the worker is lost", || {
+        group.directory().worker_lost(worker).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
