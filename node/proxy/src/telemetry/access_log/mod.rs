@@ -1,0 +1,206 @@
+//! The access log: writes one event per call, and updates the call counters. Calls that reached no session are logged
+//! up to a limit (see `log_limiter`).
+//!
+//! An entry ends in a [`Summary`], which [`count`] adds to the counters, the traffic and the usage, [`span`] to its trace, and [`line`](mod@line)
+//! to the log.
+//!
+//! It contains no secrets: no headers except ids, no query string, and no error text written by a peer.
+
+mod count;
+mod line;
+mod span;
+
+use super::counters::Counters;
+use super::log_limiter::LogLimiter;
+use crate::health::{Model, WorkerHealth};
+use crate::outcome::{End, Ending, Facts, Outcome};
+use http::{HeaderMap, request};
+use pontoon_auth::Caller;
+use pontoon_llm::{Report, Tokens};
+use pontoon_net::clock;
+use pontoon_net::traces::{self, Span};
+use pontoon_proto::id::{FunctionId, KeyId, RequestId, VersionId};
+use pontoon_proto::trace::Trace;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Maximum logged length of a path. gRPC paths are shorter, and log lines must stay short.
+const PATH_MAX: usize = 256;
+
+/// Maximum logged length of a method. Clients can invent their own.
+const METHOD_MAX: usize = 32;
+
+/// The entry of one call, filled in as the call proceeds.
+pub(crate) struct AccessLog {
+    connection: u64,
+    started_at: Instant,
+    response_at: Option<Instant>,
+    /// The trace context that the client sent.
+    pub(crate) trace: Option<Trace>,
+    pub(crate) caller: Option<Caller>,
+    /// The key for whose expiry the call was rejected.
+    pub(crate) expired_key: Option<KeyId>,
+    pub(crate) function: Option<FunctionId>,
+    /// Its model, if its body was read.
+    pub(crate) model: Model,
+    /// Its version knows that model, so it may be a label.
+    pub(crate) is_model_known: bool,
+    /// That model is its function's name or alias.
+    pub(crate) is_model_function: bool,
+    /// It takes no slot, so it is no usage.
+    pub(crate) is_cheap: bool,
+    /// It holds a slot itself, from its first attempt on.
+    pub(crate) is_stateless: bool,
+
+    /// When the wait for a worker began; set once the caller is authorized for the function.
+    pub(crate) admitted_at: Option<Instant>,
+    /// The time from then to the first attempt, and between attempts.
+    queued: Option<Duration>,
+    pub(crate) version: Option<VersionId>,
+    pub(crate) session: Option<RequestId>,
+    /// The session that the client has named.
+    pub(crate) wanted: Option<RequestId>,
+    /// The worker of the last attempt.
+    pub(crate) worker: Option<Arc<WorkerHealth>>,
+    /// For a turn of a conversation, whether its first attempt went to the worker that this node remembered for it.
+    pub(crate) remembered: Option<bool>,
+    /// Why the call was rejected, or got no slot.
+    pub(crate) reason: Option<&'static str>,
+    pub(crate) facts: Facts,
+    attempts: u32,
+    /// The number of the last attempt's tunnel, as in that tunnel's own log line.
+    tunnel: Option<NonZeroU64>,
+    span: Span,
+}
+
+/// The results of a finished call.
+#[derive(Clone, Copy)]
+struct Summary {
+    outcome: Outcome,
+    /// The way in which it has ended, for the log and the trace.
+    label: &'static str,
+    total: Duration,
+    first_byte: Option<Duration>,
+    queued: Option<Duration>,
+    /// The bytes sent to the worker and to the client.
+    bytes: (u64, u64),
+    tokens: Option<Tokens>,
+    /// Its response was read for tokens, and has reported none.
+    lacks_tokens: bool,
+}
+
+impl AccessLog {
+    /// Starts the entry of a call whose headers have arrived.
+    pub(crate) fn start(connection: u64, request: &request::Parts, started_at: Instant) -> Self {
+        Self {
+            connection,
+            started_at,
+            response_at: None,
+            trace: Trace::read(&request.headers),
+            caller: None,
+            expired_key: None,
+            admitted_at: None,
+            queued: None,
+            function: None,
+            model: None,
+            is_model_known: false,
+            is_model_function: false,
+            is_cheap: false,
+            is_stateless: false,
+
+            version: None,
+            session: None,
+            wanted: None,
+            worker: None,
+            remembered: None,
+            reason: None,
+            facts: Facts::default(),
+            attempts: 0,
+            tunnel: None,
+            span: traces::request("call", &request.headers),
+        }
+    }
+
+    /// Records an attempt over `tunnel`, and propagates the call's span to the worker in `headers`.
+    pub(crate) fn sent(&mut self, tunnel: u64, headers: &mut HeaderMap) {
+        self.attempts += 1;
+        self.tunnel = NonZeroU64::new(tunnel);
+        if self.attempts == 1 {
+            self.queued = self.admitted_at.map(|at| at.elapsed());
+            let mut span = self.span.first_part("tunnel");
+            span.set("pontoon.tunnel", tunnel as i64);
+        }
+        self.span.lead(headers);
+    }
+
+    /// Adds the wait for a further attempt to the time in the queue.
+    pub(crate) fn waited_again(&mut self, time: Duration) {
+        self.queued = self.queued.map(|before| before + time);
+    }
+
+    /// Records the start of the worker's response.
+    pub(crate) fn response_started(&mut self) {
+        self.response_at = Some(clock::now());
+    }
+
+    /// Counts and logs a finished call. `bytes` are those sent to the worker and to the client.
+    pub(crate) fn finish(
+        mut self,
+        request: &request::Parts,
+        counters: &Counters,
+        log_limiter: &Arc<LogLimiter>,
+        ending: &Ending,
+        bytes: (u64, u64),
+        report: Option<Report>,
+    ) {
+        let summary = self.summarize(ending, bytes, report.as_ref());
+        self.count(request, ending, &summary, counters);
+        self.model = self.model.take().or_else(|| report?.model);
+        // A method is a token, so each byte is a character.
+        let method = request.method.as_str();
+        let method = &method[..method.len().min(METHOD_MAX)];
+        let path = request.uri.path();
+        let path = &path[..path.floor_char_boundary(PATH_MAX)];
+        if self.span.is_recorded() {
+            self.describe(method, path, summary.label, ending);
+        }
+        if self.is_logged(ending, &summary, log_limiter, counters) {
+            self.write_line(method, path, ending, summary);
+        }
+    }
+
+    /// Completes the entry, and decides its outcome.
+    fn summarize(
+        &mut self,
+        ending: &Ending,
+        bytes: (u64, u64),
+        report: Option<&Report>,
+    ) -> Summary {
+        let queued = self.queued.or_else(|| Some(self.admitted_at?.elapsed()));
+        self.facts.unserved_wait = queued.filter(|_| self.attempts == 0);
+        if self.facts.error_event.is_some() {
+            self.reason = Some("the stream has ended in an error event");
+        }
+        Summary {
+            outcome: Outcome::of_call(ending, self.facts),
+            label: match ending {
+                Ending::Here => "answered here",
+                Ending::Fault(_) => "fault",
+                Ending::LeftEarly | Ending::Forwarded(End::Cancelled) => "cancelled",
+                Ending::Forwarded(End::Whole(_)) => "whole",
+                Ending::Forwarded(End::WorkerReset(_)) => "reset by the worker",
+                Ending::Forwarded(_) => "broken",
+            },
+            total: self.started_at.elapsed(),
+            first_byte: self
+                .response_at
+                .map(|at| at.saturating_duration_since(self.started_at)),
+            queued,
+            bytes,
+            tokens: report.and_then(|report| report.tokens),
+            lacks_tokens: report.is_some_and(|report| report.tokens.is_none()),
+        }
+    }
+}
