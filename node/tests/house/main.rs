@@ -40,7 +40,7 @@ const PURE: &[&str] = &[
     "node/proxy/src/call/select/allow.rs",
     "node/proxy/src/call/models/resolve.rs",
     "node/proxy/src/call/models/plan.rs",
-    "node/proxy/src/session/pin.rs",
+    "node/proxy/src/call/connection/pin.rs",
     "node/proxy/src/session/open/plan.rs",
     "node/proxy/src/session/open/waiting.rs",
     "node/proxy/src/listen/frames.rs",

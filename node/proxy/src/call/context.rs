@@ -1,8 +1,8 @@
 //! `Context`, the dependencies that all calls of a node share, such as the catalog, credential validators and sessions. The
 //! catalog, the sessions and the balancer are traits, which tests implement without a cluster.
 
+use super::absences::Absences;
 use super::body::buffer_budget::BufferBudget;
-use super::connection::Absences;
 use super::in_flight::InFlight;
 use super::limits::Limits;
 use super::models::cache::LookupCache;

@@ -5,6 +5,7 @@
 //!
 //! [`connection`] is the state that a client connection keeps between its calls. Only [`exchange`] knows HTTP's versions.
 
+mod absences;
 mod acquire;
 mod authenticate;
 mod body;
@@ -30,9 +31,10 @@ mod stop;
 mod tests;
 pub(crate) mod wasted_calls;
 
+pub use absences::Absences;
 pub use body::buffer_budget::BufferBudget;
+pub use connection::Connection;
 pub(crate) use connection::Due;
-pub use connection::{Absences, Connection};
 pub use context::{CatalogReplica, Context};
 pub use in_flight::InFlight;
 pub use limits::Limits;

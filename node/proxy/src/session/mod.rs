@@ -17,7 +17,6 @@ mod leave;
 mod local;
 mod open;
 mod outage;
-pub(crate) mod pin;
 mod proxy;
 mod resume;
 mod retry;

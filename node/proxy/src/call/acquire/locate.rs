@@ -15,12 +15,12 @@
 
 use crate::admission::CallRequest;
 use crate::balance::Assignment;
+use crate::call::connection::pin::Key;
 use crate::call::connection::{Connection, Failed, Joining, Pinned, SessionHold};
 use crate::call::context::Context;
 use crate::call::in_flight::Registration;
 use crate::call::select::admit;
 use crate::call::stop::{CallError, Reason};
-use crate::session::pin::Key;
 use crate::session::{Relation, SessionHandle, SessionService, SpeculativeStream};
 use crate::tunnel::{CallKind, WorkerStream};
 use crate::upstream::Purpose;

@@ -2,19 +2,17 @@
 //!
 //! That is due after another region has returned, or after a withdrawn node has rejected a call. The listeners choose the moment.
 
-use super::{Connection, State, WeakJoining};
+use super::joining::WeakJoining;
+use super::{Connection, State};
 use crate::call::Context;
-use crate::session::pin::{Entry, Pin};
+use crate::call::connection::pin::{Entry, Pin};
 use crate::session::{Mobility, SessionHandle, SessionService};
-use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::id::RequestId;
-use std::net::IpAddr;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -30,41 +28,6 @@ const PATIENCE_WITHDRAWN: Duration = Duration::from_secs(10);
 /// How long a connection that must stay is not examined again.
 const STAY: Duration = Duration::from_secs(1);
 
-/// The number of periods that a node remembers. Each connection reads them within a minute.
-const PERIODS_MAX: usize = 64;
-
-/// Selects clients by their addresses.
-type Clients = Box<dyn Fn(IpAddr) -> bool + Send + Sync>;
-
-/// The periods in which DNS may have sent another region's clients to this node.
-#[derive(Default)]
-pub struct Absences {
-    periods: Mutex<Vec<(RangeInclusive<Instant>, Clients)>>,
-    /// The number of periods that were ever added, so that a call takes no shared lock.
-    count: AtomicUsize,
-}
-
-impl Absences {
-    /// Makes the connections of these clients due that were accepted from that time until now.
-    pub fn add(&self, from: Instant, clients: Clients) {
-        let mut periods = self.periods.lock();
-        if periods.len() == PERIODS_MAX {
-            drop(periods.remove(0));
-        }
-        periods.push((from..=clock::now(), clients));
-        self.count.fetch_add(1, Ordering::Release);
-    }
-
-    /// The end of the first period that applies to a connection.
-    fn end_of(&self, accepted: Instant, client: IpAddr) -> Option<Instant> {
-        let periods = self.periods.lock();
-        periods
-            .iter()
-            .find(|(period, clients)| period.contains(&accepted) && clients(client))
-            .map(|(period, _)| *period.end())
-    }
-}
-
 /// The time from which a connection should close.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Due {
@@ -76,17 +39,13 @@ pub(crate) struct Due {
 /// One connection's state.
 pub(super) struct Rebalancing {
     accepted: Instant,
-    /// The count of [`Absences`] that it has read.
+    /// The count of [`Absences`](crate::call::Absences) that it has read.
     seen: usize,
     /// When it is due because of a region's return.
     returned: Option<Instant>,
     /// When this node, while withdrawn, first rejected one of its calls.
     rejected: Option<Instant>,
     stays_until: Instant,
-    /// Incremented by [`Connection::age_calls`].
-    pub(super) generation: u32,
-    /// The open calls of earlier generations.
-    pub(super) old_calls: usize,
 }
 
 impl Rebalancing {
@@ -97,8 +56,6 @@ impl Rebalancing {
             returned: None,
             rejected: None,
             stays_until: now,
-            generation: 0,
-            old_calls: 0,
         }
     }
 
@@ -117,12 +74,12 @@ impl<M: SessionHandle> State<M> {
             Some(membership) => !membership.has_ended(),
             None => sessions.mobility(id) != Mobility::Ended,
         };
-        let mut used = self.memberships.keys().chain(&self.cookies_given);
+        let mut used = self.memberships.keys().chain(self.cookies.sessions());
         let is_needed = |entry: &Entry<WeakJoining<M>>| match entry.pin {
             // A new connection would not report the end of a strict pin's session.
             Pin::Session(id) => !entry.is_identified && (entry.is_strict_for_grpc() || is_live(id)),
             // An open lasts only as long as its calls.
-            Pin::Opening(_) => self.calls > 0,
+            Pin::Opening(_) => self.calls.count > 0,
         };
         self.pins.entries().any(is_needed)
             || used.any(|id| sessions.mobility(*id) == Mobility::OnlyHere)
@@ -145,7 +102,7 @@ impl<M: SessionHandle> Connection<M> {
             return None;
         }
         let state = &mut self.state().rebalancing;
-        let count = cx.absences.count.load(Ordering::Acquire);
+        let count = cx.absences.count();
         if std::mem::replace(&mut state.seen, count) != count && state.returned.is_none() {
             // The factor scatters consecutive numbers.
             let delay = Duration::from_millis(self.number.wrapping_mul(6_181) % SPREAD_MS);
@@ -174,14 +131,6 @@ impl<M: SessionHandle> Connection<M> {
             state.rebalancing.stays_until = now + STAY;
         }
         !stays
-    }
-
-    /// Returns whether all calls that were open at the previous invocation have ended.
-    pub(crate) fn age_calls(&self) -> bool {
-        let state = &mut *self.state();
-        let rebalancing = &mut state.rebalancing;
-        rebalancing.generation = rebalancing.generation.wrapping_add(1);
-        std::mem::replace(&mut rebalancing.old_calls, state.calls) == 0
     }
 
     /// Stays in the sessions of a rebalanced connection, for as long as the open connection would have.

@@ -57,9 +57,9 @@ impl<M: SessionHandle> Connection<M> {
         let was_silent;
         {
             let state = &mut *self.state();
-            was_silent = state.silent_calls.is_some();
+            was_silent = state.calls.silent.is_some();
             let count = |_| cx.counters.silent_calls.enter();
-            state.silent_calls = Some((0..state.calls).map(count).collect());
+            state.calls.silent = Some((0..state.calls.count).map(count).collect());
             for (&id, membership) in &mut state.memberships {
                 if membership.has_ended() {
                     continue;
@@ -113,7 +113,7 @@ impl<M: SessionHandle> Connection<M> {
 
     /// Starts the resumes of the suspended sessions, because the client is back.
     pub(crate) fn wake(&self) {
-        self.state().silent_calls = None;
+        self.state().calls.silent = None;
         // A session that has been idle for long enough needs no resume.
         let now = clock::now();
         self.sweep(now, now);
@@ -181,7 +181,7 @@ impl<M: SessionHandle> Connection<M> {
     /// Gives a suspended membership its new handle. Returns false if the client is silent again.
     fn replace_suspended(&self, joined: &Arc<M>) -> bool {
         let mut state = self.state();
-        if state.silent_calls.is_some() {
+        if state.calls.silent.is_some() {
             return false;
         }
         let membership = state.memberships.get_mut(&joined.id());
