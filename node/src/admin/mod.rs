@@ -2,8 +2,8 @@
 //!
 //! Any node responds: [`lists`] and [`read`] use its own replicas, and [`mod@write`] forwards to the catalog's leader. [`service`] has
 //! the methods with their roles, [`access`] authorizes them, and [`view`] converts records to messages. [`apply`] handles catalog
-//! files, and [`backup`] exports and imports. [`status`] and [`warnings`] report what callers experience, from [`rows`] and their
-//! [`state`], [`usage`] their totals, [`explain`] the history of a session, and [`advice`] what to do without a leader.
+//! files, and [`backup`] exports and imports. [`status`] reports what callers experience and what needs attention,
+//! [`usage`] the callers' totals, [`explain`] the history of a session, and [`advice`] what to do without a leader.
 //!
 //! Every error says what to do, and none repeats a secret.
 
@@ -12,7 +12,6 @@ mod advice;
 mod apply;
 mod audit;
 mod backup;
-mod call_warnings;
 mod certificates;
 mod closes;
 mod debug;
@@ -21,48 +20,38 @@ mod drain;
 mod end;
 mod entities;
 mod explain;
-mod functions;
-mod key_notes;
 mod leaders;
 mod limits;
 mod links;
 mod lists;
-mod lost_machines;
 mod members;
 mod names;
-mod node_warnings;
 mod old_format;
 mod read;
-mod rejected_sidecars;
 mod removal;
 mod routes;
-mod rows;
 mod service;
 mod socket;
-mod state;
 mod status;
 mod steps;
 #[cfg(test)]
 mod tests;
 mod trust;
-mod unserved;
 mod usage;
 mod version_settings;
 mod versions;
 mod view;
-mod warnings;
 mod workers;
 mod write;
 
 pub(crate) use backup::save;
-pub use functions::FunctionStatus;
-pub(crate) use functions::function_statuses;
 pub(crate) use old_format::upgrade_advice;
 pub(crate) use read::show_session;
-pub(crate) use rejected_sidecars::rejected_sidecars;
-pub(crate) use rows::Rows as StatusRows;
 pub use socket::Socket;
-pub(crate) use state::{State, kind_of_failures};
+pub use status::FunctionStatus;
+pub(crate) use status::{
+    CallFacts, OwnCertificate, OwnFacts, PeerPath, Rows as StatusRows, State, rejected_sidecars,
+};
 
 use futures::future::BoxFuture;
 use pontoon_auth::KeyUses;

@@ -1,7 +1,8 @@
 //! Read-only admin requests: the cluster, its nodes and its groups from this node's replicas, and one session from its home
 //! directory. Also parses the ids in requests.
 
-use super::{Context, GROUP_WAIT, drain, function_statuses, unserved, view};
+use super::status::Facts;
+use super::{Context, GROUP_WAIT, drain, view};
 use pontoon_ctl::findings::ClusterView;
 use pontoon_proto::admin as pb;
 use pontoon_proto::cluster::shown;
@@ -12,7 +13,6 @@ use pontoon_raft::directory::{Directory, Session};
 use pontoon_raft::group::Group;
 use pontoon_raft::machine::Machine;
 use pontoon_raft::tolerance;
-use std::collections::BTreeSet;
 use std::str::FromStr;
 use std::sync::Arc;
 use tonic::Status;
@@ -31,15 +31,7 @@ impl Context {
     pub(crate) fn show_cluster(&self) -> pb::Cluster {
         let me = self.peers.me();
         let catalog = self.catalog();
-        let [recent_losses, older_losses] = self.lost_machines(&catalog);
-        let local = self.cluster.local_catalog();
-        let statuses = function_statuses(&self.cluster, &self.activity);
-        let functions = unserved::offered_functions(&local).chain(statuses.keys().copied());
-        let rows = self.rows(
-            &local,
-            BTreeSet::from_iter(functions).into_iter(),
-            &statuses,
-        );
+        let (warnings, notes) = Facts::collect(self).warnings_and_notes();
         let mut cluster = pb::Cluster {
             id: hex::encode(shown(&me.cluster)),
             answered_by: me.name.clone(),
@@ -54,16 +46,8 @@ impl Context {
                 .incarnation()
                 .map(|one| hex::encode(one.id))
                 .unwrap_or_default(),
-            warnings: recent_losses
-                .into_iter()
-                .chain(self.call_warnings(&local, &rows))
-                .chain(self.warnings(&catalog))
-                .collect(),
-            notes: unserved::notes(&local, &rows)
-                .into_iter()
-                .chain(older_losses)
-                .chain(self.key_notes(&catalog))
-                .collect(),
+            warnings,
+            notes,
             client_access: catalog
                 .members()
                 .map(|node| pb::ClientAccess {

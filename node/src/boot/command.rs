@@ -3,14 +3,14 @@
 use super::error::Error;
 use super::node;
 use crate::config::raw::Raw;
-use crate::config::{Config, ConfigError, Layers};
+use crate::config::{Config, ConfigError, Layers, MissingNames};
 use crate::stdout;
 use crate::waits::Secrets;
 use pontoon_net::tls::Tls;
 use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_net::{text, traces};
-use pontoon_proto::peer::Warning;
 use pontoon_raft::cluster::Cluster;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -29,6 +29,9 @@ pub struct Options {
     /// Validate the configuration and exit
     #[arg(long)]
     pub check: bool,
+    /// With --check, fail if the certificate lacks this advertised address, and the node can't add it
+    #[arg(long, hide = true, requires = "check", value_name = "IP")]
+    pub certified: Option<IpAddr>,
     /// Print the effective configuration with the source of each value, and exit
     #[arg(long)]
     pub print_config: bool,
@@ -58,11 +61,22 @@ pub async fn run(options: Options) -> Result<(), Error> {
     }
     let tls = open_tls(&config).map_err(|error| layers.locate(error))?;
     let front = open_front(&config, tls.clone()).map_err(|error| layers.locate(error))?;
-    for slip in config.likely_mistakes() {
-        eprintln!("pontoon: {}: {slip}", options.config.display());
+    let missing = config.missing_names(tls.as_ref(), front.as_ref());
+    let describe =
+        |MissingNames { warning, .. }: &MissingNames| format!("{}: {}", warning.what, warning.cure);
+    if let Some(address) = options.certified
+        && let Some(missing) = missing
+            .iter()
+            .find(|one| one.names.contains(&address.to_string()))
+    {
+        return Err(Error::Start(describe(missing)));
     }
-    for Warning { what, cure, .. } in config.missing_names(tls.as_ref(), front.as_ref()) {
-        eprintln!("pontoon: {}: {what}: {cure}", options.config.display());
+    for warning in config
+        .likely_mistakes()
+        .into_iter()
+        .chain(missing.iter().map(describe))
+    {
+        eprintln!("pontoon: {}: {warning}", options.config.display());
     }
     pontoon_net::log::start(&config.log.filter, config.log.format)
         .map_err(|text| layers.locate(ConfigError(text)))?;

@@ -2,7 +2,7 @@
 
 use super::parts::Parts;
 use super::{client_probes, old_format, resources, warnings};
-use crate::admin::{function_statuses, rejected_sidecars};
+use crate::admin::{CallFacts, rejected_sidecars};
 use crate::dns;
 use crate::ops::Sources;
 use crate::ops::console::Console;
@@ -324,17 +324,15 @@ fn overview(parts: &Parts) -> Arc<dyn Fn() -> Overview + Send + Sync> {
             versions: versions(),
             workers: workers(&cluster, &activity),
             disk: resources::disk(&data),
-            functions: functions(&cluster, &activity, &catalog),
+            functions: functions(&CallFacts::collect(&cluster, &peers, &activity), &catalog),
             commits: commits(&cluster, &catalog),
             syncs: cluster.sync_durations(),
         }
     })
 }
 
-fn functions(cluster: &Cluster, activity: &Activity, catalog: &Catalog) -> Vec<FunctionFacts> {
-    let statuses = function_statuses(cluster, activity)
-        .into_iter()
-        .take(VERSIONS_MAX);
+fn functions(calls: &CallFacts, catalog: &Catalog) -> Vec<FunctionFacts> {
+    let statuses = calls.function_statuses().into_iter().take(VERSIONS_MAX);
     let facts = statuses.map(|(id, status)| FunctionFacts {
         labels: function_labels(catalog, id, &id.to_string())
             .map(|(label, value)| (label, value.to_owned())),

@@ -96,6 +96,7 @@ async fn open(options: Options) -> Result<(Config, Survivor, Peers), CommandErro
         check: false,
         print_config: false,
         exit_with_stdin: false,
+        certified: None,
     };
     let of_config = |error: ConfigError| {
         let error = Error::from(error);

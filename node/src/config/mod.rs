@@ -22,6 +22,7 @@ mod webhook;
 
 pub use dns_service::DnsService;
 pub use layers::{Layers, Origin};
+pub use names::MissingNames;
 pub use pontoon_ctl::node_config as raw;
 
 use crate::waits::Webhook;

@@ -12,6 +12,14 @@ use pontoon_proto::peer::Warning;
 use std::net::IpAddr;
 use std::path::Path;
 
+/// The names that a configured certificate lacks.
+pub struct MissingNames {
+    /// The host names and addresses.
+    pub names: Vec<String>,
+    /// Their description for operators.
+    pub warning: Warning,
+}
+
 pub(super) fn cluster_host(raw: &Raw) -> Result<Option<String>, ConfigError> {
     match raw.cluster_host() {
         Some(host) if !host.split('.').all(is_label) => bad(format!(
@@ -87,8 +95,12 @@ impl Config {
             .collect()
     }
 
-    /// One warning for each configured certificate that lacks a name.
-    pub fn missing_names(&self, tls: Option<&Tls>, front: Option<&FrontendTls>) -> Vec<Warning> {
+    /// One entry for each configured certificate that lacks a name.
+    pub fn missing_names(
+        &self,
+        tls: Option<&Tls>,
+        front: Option<&FrontendTls>,
+    ) -> Vec<MissingNames> {
         let mut of_node = self.worker_names();
         let mut warnings = Vec::new();
         match front {
@@ -116,17 +128,20 @@ impl Config {
         warnings
     }
 
-    fn lacks(&self, key: &str, mut missing: Vec<String>, cure: String) -> Option<Warning> {
+    fn lacks(&self, key: &str, mut missing: Vec<String>, cure: String) -> Option<MissingNames> {
         missing.dedup();
-        (!missing.is_empty()).then(|| Warning {
-            what: format!(
-                "the certificate in {key} of node {} lacks {}",
-                self.name,
-                missing.join(", ")
-            ),
-            cure,
-            kind: pontoon_ctl::findings::Kind::Setting.into(),
-            ..Warning::default()
+        (!missing.is_empty()).then(|| MissingNames {
+            warning: Warning {
+                what: format!(
+                    "the certificate in {key} of node {} lacks {}",
+                    self.name,
+                    missing.join(", ")
+                ),
+                cure,
+                kind: pontoon_ctl::findings::Kind::Setting.into(),
+                ..Warning::default()
+            },
+            names: missing,
         })
     }
 

@@ -83,6 +83,11 @@ static NAMES: [(Kind, &str); 23] = [
 ];
 
 impl Kind {
+    /// All kinds that this build knows.
+    pub fn all() -> impl Iterator<Item = Self> {
+        NAMES.iter().map(|(kind, _)| kind.clone())
+    }
+
     /// The kind with this name.
     pub fn named(name: &str) -> Self {
         let known = NAMES.iter().find(|(_, known)| *known == name);

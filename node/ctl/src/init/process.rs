@@ -197,17 +197,17 @@ impl Service {
         self.start_child(api).await
     }
 
-    /// Runs `pontoon node --check` on a file as the node's user. Returns its warnings, or its error.
-    pub(super) fn check(&self, config: &Path) -> Result<String, String> {
+    /// Runs `pontoon node --check` with these further flags.
+    pub(super) fn check(&self, config: &Path, flags: &[&str]) -> Result<(), String> {
         let output = self
             .command(config)
-            .and_then(|mut command| command.arg("--check").output());
+            .and_then(|mut command| command.arg("--check").args(flags).output());
         let output = output.map_err(|error| error.to_string())?;
         let stderr = String::from_utf8_lossy(&output.stderr)
             .trim()
             .replace("pontoon: ", "");
         if output.status.success() {
-            Ok(stderr)
+            Ok(())
         } else {
             Err(stderr)
         }

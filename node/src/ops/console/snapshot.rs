@@ -156,16 +156,17 @@ impl ClusterSnapshot {
                 worker.name.clone(),
             )
         });
-        let local = admin.cluster.local_catalog();
-        let statuses = admin::function_statuses(&admin.cluster, &admin.activity);
-        let rows = admin.rows(&local, local.functions().map(|one| one.id), &statuses);
+        let facts = admin.call_facts();
+        let local = &facts.catalog;
+        let statuses = facts.function_statuses();
+        let rows = facts.rows(local.functions().map(|one| one.id), &statuses);
         Ok(ClusterSnapshot {
             verdict: PageHeadline {
                 verdict: Headline::of(&all, seen.has_ready_worker()),
                 stale: stale(&seen),
             },
-            functions: functions(&local, &statuses, &rows),
-            status: admin.status_of(&local, rows),
+            functions: functions(local, &statuses, &rows),
+            status: admin.status_of(local, rows),
             regions: regions(admin, &catalog, &seen),
             missing: missing(admin, &catalog, &seen),
             problems: findings::merge(&all, Severity::Problem),

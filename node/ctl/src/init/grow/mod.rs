@@ -133,19 +133,14 @@ async fn replace(
     let old = text::read(&path).map_err(files::failed(&path))?;
     let service = Service::new(directory, config)?;
     let staged = Staged::write(&path, new)?;
-    let warnings = service
-        .check(&staged.path)
+    service
+        .check(&staged.path, &[])
         .map_err(|why| unchanged(&format!("the new configuration is invalid: {why}")))?;
-    let is_about_address =
-        |line: &&str| line.contains("tls.cert_file") && line.contains(&public_ip.to_string());
-    if let Some(line) = warnings.lines().find(is_about_address) {
-        let warning = line
-            .split_once(".new: ")
-            .map_or(line, |(_, warning)| warning);
-        return Err(unchanged(&format!(
-            "the node can't add the address to its certificate. Fix that, and repeat this command: {warning}"
-        )));
-    }
+    service.check(&staged.path, &["--certified", &public_ip.to_string()]).map_err(|why| {
+        unchanged(&format!(
+            "the node can't add the address to its certificate. Fix that, and repeat this command: {why}"
+        ))
+    })?;
     let Some(manager) = service.manager().await else {
         staged.install(&path)?;
         return Ok("Neither systemd nor `pontoon init` has started the node as this user, so restart it yourself now.\n".to_owned());

@@ -38,7 +38,8 @@ const MODELS_MAX: usize = 16;
 pub struct Losses(Arc<Mutex<Table>>);
 
 impl Machine {
-    pub(crate) fn new(
+    /// The machine of a worker with this list of models.
+    pub fn new(
         function: FunctionId,
         version: VersionId,
         name: &str,
@@ -59,6 +60,19 @@ impl Machine {
     pub fn has_any_of(&self, known: &ModelHashes) -> bool {
         !(1..MODELS_MAX).contains(&self.models.len())
             || self.models.iter().any(|model| known.0.contains(model))
+    }
+}
+
+impl Departure {
+    /// A departure whose last message was `at` that time. Without a `reason`, it was planned.
+    pub fn new(machine: Machine, at: Instant, reason: Option<&str>) -> Self {
+        Self {
+            machine,
+            at,
+            reason: reason.unwrap_or_default().to_owned(),
+            is_void: reason.is_none(),
+            successor: None,
+        }
     }
 }
 
@@ -87,13 +101,7 @@ impl Losses {
         at: Instant,
         reason: Option<&str>,
     ) {
-        let departure = Departure {
-            machine,
-            at,
-            reason: reason.unwrap_or_default().to_owned(),
-            is_void: reason.is_none(),
-            successor: None,
-        };
+        let departure = Departure::new(machine, at, reason);
         self.0.lock().depart(worker, departure, clock::now());
     }
 

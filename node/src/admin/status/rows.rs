@@ -1,7 +1,7 @@
-//! Builds one row for each model or function, with its machines and its calls. [`State`](super::State) judges a row.
+//! Builds one row for each model or function, with its machines and its calls. [`State`](super::State) classifies a row.
 
 use super::functions::model_names;
-use super::{Context, FunctionStatus, state};
+use super::{CallFacts, FunctionStatus, state};
 use pontoon_proto::id::{FunctionId, NodeBoot};
 use pontoon_proxy::health::Counted;
 use pontoon_proxy::health::Problem;
@@ -23,23 +23,20 @@ pub(crate) struct Row {
 /// The rows by function and model. The model is empty for the function's own row.
 pub(crate) type Rows<'a> = BTreeMap<(FunctionId, &'a str), Row>;
 
-impl Context {
+impl CallFacts {
     /// The rows of `functions`, whose calls are in `statuses`.
     pub(crate) fn rows<'a>(
-        &self,
-        catalog: &'a Catalog,
+        &'a self,
         functions: impl Iterator<Item = FunctionId>,
         statuses: &BTreeMap<FunctionId, FunctionStatus>,
     ) -> Rows<'a> {
-        let directories = self.cluster.local_directories();
-        let regions = self.cluster.regions().into_iter();
-        let stale = BTreeSet::from_iter(
-            regions
-                .filter(|(_, group)| !group.connected())
-                .map(|(region, _)| region),
-        );
-        let responds =
-            |at: NodeBoot| at.node == self.cluster.at().node || self.peers.state(at.node).is_some();
+        let Self {
+            catalog,
+            directories,
+            stale_regions: stale,
+            ..
+        } = self;
+        let responds = |at: NodeBoot| self.responding.contains(&at.node);
         let mut rows = Rows::new();
         let mut versions = BTreeMap::new();
         for version in functions.flat_map(|id| catalog.versions_of(id)) {
@@ -57,7 +54,7 @@ impl Context {
             }
             versions.insert(version.id, (names, is_active));
         }
-        for directory in &directories {
+        for directory in directories {
             // A replica without a quorum doesn't learn that a worker has detached.
             let is_reachable = |worker: &&Worker| {
                 !stale.contains(&directory.region()) || directory.attached(worker).any(responds)
@@ -86,11 +83,7 @@ impl Context {
     ) {
         let function = worker.function;
         let mut own = FunctionStatus::default();
-        own.add_worker(
-            directory,
-            worker,
-            self.activity.calls.total(Counted::Worker(worker.id)),
-        );
+        own.add_worker(directory, worker, self.count(Counted::Worker(worker.id)));
         let takes_calls = own.workers_ready > 0 && is_active;
         let is_recycling = is_active && worker.draining.contains(&DrainReason::Spent);
         let is_listed = takes_calls || own.slots_used > 0;
@@ -108,7 +101,7 @@ impl Context {
         }
         let finishing = (!takes_calls).then_some(own.slots_used);
         let label = is_listed.then(|| self.machine_label(directory, worker, finishing));
-        let problem = self.activity.workers.problem(worker.id);
+        let problem = self.problems.get(&worker.id);
         let hung = problem.filter(|problem| self.is_hung(worker, problem));
         for name in or_unnamed(&names) {
             let Row { status, machines } = rows.entry((function, name)).or_default();
@@ -126,19 +119,18 @@ impl Context {
 
     /// Whether a worker with this problem is slow or hung. A session's stream may be silent for any time.
     pub(super) fn is_hung(&self, worker: &Worker, problem: &Problem) -> bool {
-        let catalog = self.cluster.local_catalog();
+        let catalog = &self.catalog;
         if !catalog.stateless(worker.version) || !problem.is_hung(true) {
             return false;
         }
-        let usage = &self.activity.calls;
         let for_other_models = catalog.models(worker.version).map_or(0, |models| {
             let names = model_names(models).into_iter();
             let others = names.filter(|name| models.worker_has(worker.id, name) == Some(false));
             others
-                .map(|name| usage.total(Counted::waiting_for(worker.version, name)))
+                .map(|name| self.count(Counted::waiting_for(worker.version, name)))
                 .sum()
         });
-        problem.is_hung(usage.total(Counted::Waiting(worker.version)) > for_other_models)
+        problem.is_hung(self.count(Counted::Waiting(worker.version)) > for_other_models)
     }
 
     /// A worker's machine, with its state unless that is normal. `finishing` is its slots in use, if it takes no new calls.
@@ -150,7 +142,7 @@ impl Context {
     ) -> String {
         let host = directory.sidecar_host(worker.id).map(|host| &*host.name);
         let machine = machine_name(&worker.name, host.unwrap_or_default());
-        let problem = self.activity.workers.problem(worker.id);
+        let problem = self.problems.get(&worker.id);
         match finishing {
             Some(_) if directory.attached(worker).next().is_none() => {
                 format!("{machine} (unreachable)")

@@ -65,7 +65,7 @@ pub(super) fn kinds_of(status: &FunctionStatus) -> Vec<Kind> {
 }
 
 /// The kind of the finding about recent failures, if there are enough for one.
-pub(crate) fn kind_of_failures(failures: &Failures) -> Option<Kind> {
+pub(super) fn kind_of_failures(failures: &Failures) -> Option<Kind> {
     let reaches = |failed: u64, (count, percent): (u64, u64)| {
         failed >= count && failed.saturating_mul(100) >= failures.calls.saturating_mul(percent)
     };
@@ -89,7 +89,7 @@ mod tests {
     use pontoon_proto::admin as pb;
     use pontoon_proxy::telemetry::traffic::Suspect;
 
-    use super::super::call_warnings::{Subject, of_row};
+    use super::super::calls::{Subject, of_row};
 
     const LLM: Subject<'_> = Subject {
         function_id: pontoon_proto::id::FunctionId(uuid::Uuid::nil()),

@@ -1,7 +1,8 @@
 //! The admin request behind `pontoon status` and the top of the console: each model or function, with its machines and its load.
 
+use super::State;
 use super::rows::Rows;
-use super::{Context, State, function_statuses};
+use crate::admin::Context;
 use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_proto::admin as pb;
 use pontoon_raft::catalog::Catalog;
@@ -12,10 +13,12 @@ const MACHINES_MAX: usize = 16;
 
 impl Context {
     pub(crate) fn status(&self) -> pb::StatusReply {
-        let catalog = self.cluster.local_catalog();
-        let statuses = function_statuses(&self.cluster, &self.activity);
-        let functions = catalog.functions().map(|function| function.id);
-        self.status_of(&catalog, self.rows(&catalog, functions, &statuses))
+        let facts = self.call_facts();
+        let functions = facts.catalog.functions().map(|function| function.id);
+        self.status_of(
+            &facts.catalog,
+            facts.rows(functions, &facts.function_statuses()),
+        )
     }
 
     pub(crate) fn status_of(&self, catalog: &Catalog, rows: Rows<'_>) -> pb::StatusReply {

@@ -1,8 +1,8 @@
-//! Computes the cluster-wide warnings of `pontoon cluster health` and the console, such as settings on which nodes disagree.
-//! [`call_warnings`](super::call_warnings) has those about calls.
+//! The warnings about settings, such as those on which nodes disagree, merged with the warnings that the nodes report.
 
-use super::node_warnings::{self, Reporter};
-use super::{Context, trust};
+use super::Facts;
+use super::probes::{self, Reporter};
+use crate::admin::trust;
 use pontoon_ctl::findings::Kind;
 use pontoon_ctl::node_config::{AGREED_SETTINGS, CLUSTER_HOST, DNS_SETTINGS, host_of};
 use pontoon_proto::admin as pb;
@@ -14,12 +14,13 @@ use pontoon_raft::directory::command::DrainReason;
 use pontoon_raft::tolerance;
 use std::collections::{BTreeMap, BTreeSet};
 
-impl Context {
+impl Facts {
     /// The warnings of all nodes that respond, of trusts, of settings, and of workers' keys.
-    pub(super) fn warnings(&self, catalog: &Catalog) -> Vec<pb::Warning> {
+    pub(super) fn setting_warnings(&self) -> Vec<pb::Warning> {
+        let catalog = &self.catalog;
         let states = catalog
             .members()
-            .filter_map(|node| Some((&*node.name, self.state_of(node.at.node)?)));
+            .filter_map(|node| Some((&*node.name, self.states.get(&node.at.node)?)));
         let states: Vec<_> = states.collect();
         let disagreements = disagreements(&states);
         let hold = unattended_hold(catalog, &states);
@@ -27,7 +28,7 @@ impl Context {
         let reporters = states
             .iter()
             .filter_map(|(name, state)| Some(Reporter::new(catalog.node_by_name(name)?, state)));
-        let of_reports = node_warnings::compare(&Vec::from_iter(reporters));
+        let of_reports = probes::compare(&Vec::from_iter(reporters));
         // All nodes report the same failed orders.
         let mut seen = BTreeSet::new();
         let of_nodes = states
@@ -35,7 +36,8 @@ impl Context {
             .flat_map(|(node, state)| {
                 state
                     .warnings
-                    .into_iter()
+                    .iter()
+                    .cloned()
                     .map(move |warning| (node, warning))
             })
             .filter(move |(_, warning)| seen.insert(warning.what.clone()))
@@ -65,7 +67,7 @@ impl Context {
         warnings.extend(of_reports);
         warnings.extend(too_few_regions(catalog));
         warnings.extend(model_conflicts(catalog));
-        for directory in self.cluster.local_directories() {
+        for directory in &self.calls.directories {
             let drained = directory
                 .workers()
                 .filter(|worker| worker.draining.contains(&DrainReason::Key));
@@ -139,7 +141,7 @@ fn model_conflicts(catalog: &Catalog) -> Vec<pb::Warning> {
 }
 
 /// A warning if none of the nodes that hold the stored format responds, and so none can report that itself.
-fn unattended_hold(catalog: &Catalog, responding: &[(&str, NodeState)]) -> Option<pb::Warning> {
+fn unattended_hold(catalog: &Catalog, responding: &[(&str, &NodeState)]) -> Option<pb::Warning> {
     let format = catalog.format();
     let holders = catalog.members().filter(|node| node.format <= format);
     let holders = Vec::from_iter(holders.map(|node| &*node.name));
@@ -158,7 +160,7 @@ fn unattended_hold(catalog: &Catalog, responding: &[(&str, NodeState)]) -> Optio
 /// tunnels that are meant for the former take a detour through another, possibly in another region.
 fn advertised_cluster_host(
     catalog: &Catalog,
-    responding: &[(&str, NodeState)],
+    responding: &[(&str, &NodeState)],
 ) -> Option<pb::Warning> {
     let name = responding
         .iter()
@@ -220,7 +222,7 @@ fn too_few_regions(catalog: &Catalog) -> Option<pb::Warning> {
 }
 
 /// One warning for each setting in which nodes differ. It names no values, because URLs may hold secrets.
-fn disagreements(states: &[(&str, NodeState)]) -> Vec<pb::Warning> {
+fn disagreements(states: &[(&str, &NodeState)]) -> Vec<pb::Warning> {
     let of_key = |key: &str| {
         let mut by_value: BTreeMap<Option<&String>, Vec<&str>> = BTreeMap::new();
         for (name, state) in states

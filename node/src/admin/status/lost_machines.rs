@@ -1,25 +1,31 @@
 //! Words the finding about machines that have left without a drain (O-WRN-4).
 
-use super::Context;
+use super::Facts;
 use super::rows::machine_name;
 use pontoon_ctl::findings::Kind;
 use pontoon_proto::admin as pb;
 use pontoon_proxy::health::{Departure, ModelHashes};
+use pontoon_raft::catalog::Models;
 use pontoon_raft::catalog::command::VersionState;
-use pontoon_raft::catalog::{Catalog, Models};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// An older loss is only a note.
 const WARNING_FOR: Duration = Duration::from_secs(60 * 60);
 
 const NAMED_MAX: usize = 3;
 
-impl Context {
+impl Facts {
     /// The warning about recent losses, and the note about older ones.
-    pub(super) fn lost_machines(&self, catalog: &Catalog) -> [Option<pb::Warning>; 2] {
-        let losses = self.activity.workers.losses.list();
+    pub(super) fn lost_machines(&self) -> [Option<pb::Warning>; 2] {
+        let Self {
+            catalog,
+            losses,
+            now,
+            ..
+        } = self;
         let mut known = BTreeMap::new();
         let is_active = |Departure { machine, .. }: &&Departure| {
             let version = catalog.version(machine.version);
@@ -39,13 +45,17 @@ impl Context {
             .filter(is_active)
             .filter_map(|loss| Some((loss, &*catalog.function(loss.machine.function)?.name)));
         let (recent, older): (Vec<_>, Vec<_>) =
-            named.partition(|(loss, _)| loss.at.elapsed() < WARNING_FOR);
-        [finding(&recent, true), finding(&older, false)]
+            named.partition(|(loss, _)| *now - loss.at < WARNING_FOR);
+        [finding(&recent, *now, true), finding(&older, *now, false)]
     }
 }
 
 /// Each of the `losses` has the name of its function.
-fn finding(losses: &[(&Departure, &str)], affects_calls: bool) -> Option<pb::Warning> {
+fn finding(
+    losses: &[(&Departure, &str)],
+    now: Instant,
+    affects_calls: bool,
+) -> Option<pb::Warning> {
     let count = match losses.len() {
         0 => return None,
         1 => "1 machine has".to_owned(),
@@ -55,7 +65,7 @@ fn finding(losses: &[(&Departure, &str)], affects_calls: bool) -> Option<pb::War
     let mut parts = Vec::from_iter(
         named
             .iter()
-            .map(|(loss, function)| describe(loss, function)),
+            .map(|(loss, function)| describe(loss, function, now)),
     );
     if let more @ 1.. = losses.len() - named.len() {
         parts.push(format!("and {more} more"));
@@ -75,13 +85,13 @@ fn finding(losses: &[(&Departure, &str)], affects_calls: bool) -> Option<pb::War
     })
 }
 
-fn describe(loss: &Departure, function: &str) -> String {
+fn describe(loss: &Departure, function: &str, now: Instant) -> String {
     let machine = &loss.machine;
     let place = match machine.host.as_str() {
         host if host.is_empty() || host == machine.name => String::new(),
         host => format!(" on {host}"),
     };
-    let ago = match loss.at.elapsed().as_secs() {
+    let ago = match (now - loss.at).as_secs() {
         seconds @ ..60 => format!("{seconds} s"),
         seconds @ ..7_200 => format!("{} min", seconds / 60),
         seconds => format!("{} h", seconds / 3_600),

@@ -1,6 +1,6 @@
 //! Words the notes about keys that expire soon (O-WRN-10), and collects those that the nodes report.
 
-use super::Context;
+use super::Facts;
 use pontoon_ctl::findings::Kind;
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
@@ -16,15 +16,14 @@ const CLOCK_SLACK: u64 = 300;
 /// The maximum number of expiring keys with a note.
 const NOTES_MAX: usize = 10;
 
-impl Context {
-    pub(super) fn key_notes(&self, catalog: &Catalog) -> Vec<pb::Warning> {
-        let states = catalog
-            .members()
-            .filter_map(|node| self.state_of(node.at.node));
+impl Facts {
+    pub(super) fn key_notes(&self) -> Vec<pb::Warning> {
+        let catalog = &self.catalog;
+        let states = self.states.values();
         // A sidecar tries several nodes.
         let reported = BTreeMap::from_iter(
             states
-                .flat_map(|state| state.notes)
+                .flat_map(|state| state.notes.iter().cloned())
                 .map(|note| (note.what.clone(), note)),
         );
         let reported = reported.into_values().map(|note| pb::Warning {
@@ -40,14 +39,14 @@ impl Context {
     /// The keys that expire first.
     fn expiring_keys(&self, catalog: &Catalog) -> Vec<pb::Warning> {
         let mut attached = BTreeSet::new();
-        for directory in self.cluster.local_directories() {
+        for directory in &self.calls.directories {
             attached.extend(
                 directory
                     .workers()
                     .filter_map(|one| directory.worker_key(one.id)),
             );
         }
-        let now = clock::unix_seconds();
+        let now = self.unix_now;
         let keys = catalog.keys().filter(|key| !key.revoked).filter_map(|key| {
             let expiry = key.expires_unix?;
             let is_attached = attached.contains(&key.id);

@@ -2,7 +2,7 @@
 
 use super::rows::Rows;
 use super::unserved::forget_command;
-use super::{Context, FunctionStatus, state};
+use super::{CallFacts, FunctionStatus, state};
 use pontoon_ctl::findings::Kind;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::FunctionId;
@@ -24,8 +24,9 @@ pub(super) struct Subject<'a> {
     pub(super) forget: Option<String>,
 }
 
-impl Context {
-    pub(super) fn call_warnings(&self, catalog: &Catalog, rows: &Rows<'_>) -> Vec<pb::Warning> {
+impl CallFacts {
+    pub(super) fn warnings(&self, rows: &Rows<'_>) -> Vec<pb::Warning> {
+        let catalog = &self.catalog;
         let mut warnings = Vec::new();
         for (&(id, model), row) in rows {
             if !state::kinds_of(&row.status).is_empty() {
@@ -42,32 +43,18 @@ impl Context {
         warnings
     }
 
-    /// The user who has had all of a worker's failures, and those of its affected models.
-    fn suspect(&self, worker: &Worker, problem: &Problem) -> Option<Suspect> {
-        let traffic = &self.activity.traffic;
-        let models = problem.models_with_failed_calls().into_iter();
-        let mut users =
-            models.map(|model| traffic.suspect_at(worker.id, &(worker.function, model)));
-        let first = users.next()??;
-        users
-            .all(|other| other.is_some_and(|other| other.name == first.name))
-            .then_some(first)
-    }
-
     fn worker_warnings(&self, catalog: &Catalog) -> Vec<pb::Warning> {
         let mut warnings = Vec::new();
-        for directory in self.cluster.local_directories() {
+        for directory in &self.directories {
             warnings.extend(directory.workers().filter_map(|worker| {
-                let problem = self.activity.workers.problem(worker.id)?;
-                let trouble = problem.trouble(self.is_hung(worker, &problem))?;
+                let problem = self.problems.get(&worker.id)?;
+                let trouble = problem.trouble(self.is_hung(worker, problem))?;
                 let host = directory
                     .sidecar_host(worker.id)
                     .map_or("", |host| &host.name);
                 let function = &catalog.function(worker.function)?.name;
-                let suspect = self.suspect(worker, &problem);
-                Some(of_worker(
-                    worker, host, function, trouble, &problem, suspect,
-                ))
+                let suspect = self.suspects.get(&worker.id).cloned();
+                Some(of_worker(worker, host, function, trouble, problem, suspect))
             }));
         }
         warnings
