@@ -7,13 +7,13 @@
 use crate::error::Error;
 use bytes::Bytes;
 use pontoon_net::random;
+use pontoon_peer::Multiplexer;
 use pontoon_proto::id::{
     FunctionId, NodeBoot, NodeId, RegionId, RequestId, TenantId, VersionId, WorkerId,
 };
 use pontoon_proto::peer as pb;
 use pontoon_proto::peer::answer::Answer;
 use pontoon_proto::peer::question::Question;
-use pontoon_proxy::peer::Multiplexer;
 use pontoon_raft::codec::{self, Role};
 use pontoon_raft::directory::command::{Command, EndReason, Open, Reply};
 use pontoon_raft::directory::{self, SESSIONS_MAX};

@@ -13,11 +13,11 @@ use hyper::body::{Frame, Incoming};
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use pontoon::demo::inference::model_infer_request::InferInputTensor;
-use pontoon::demo::inference::{
+use pontoon_dev::demo::inference::model_infer_request::InferInputTensor;
+use pontoon_dev::demo::inference::{
     InferTensorContents, ModelInferRequest, ModelInferResponse, ModelStreamInferResponse,
 };
-use pontoon::demo::tensor;
+use pontoon_dev::demo::tensor;
 use prost::Message as _;
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -10,8 +10,8 @@ mod nvcf;
 mod oidc;
 mod recent;
 mod session_token;
-
 mod sign_in;
+mod subject;
 
 pub use identity::{Caller, KeyValidation, SessionScope, user_name, validate_key};
 pub use key_uses::KeyUses;
@@ -23,3 +23,4 @@ pub use session_token::{
     TokenSession, Unverified,
 };
 pub use sign_in::{explain as explain_sign_in, redirect as sign_in_redirect, token as link_token};
+pub use subject::{ESCAPED, SUBJECT_RULE, is_unambiguous_subject};

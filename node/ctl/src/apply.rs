@@ -8,9 +8,7 @@ use super::table::{json, printable};
 use super::{client, file_io};
 use futures::stream;
 use pontoon_proto::admin as pb;
-
-/// The maximum size of a catalog file: about 200,000 keys.
-pub const FILE_MAX: usize = 32 << 20;
+use pontoon_schema::CATALOG_FILE_MAX;
 
 /// The bytes of the file in one message: half of what nodes accept.
 const PART: usize = 128 << 10;
@@ -18,7 +16,7 @@ const PART: usize = 128 << 10;
 pub(super) async fn apply(options: Apply) -> CommandResult {
     let api = &options.api;
     let name = options.file.display().to_string();
-    let file = file_io::read_text(&options.file, FILE_MAX, "split it by tenant")
+    let file = file_io::read_text(&options.file, CATALOG_FILE_MAX, "split it by tenant")
         .map_err(|error| CommandError::new(Code::Usage, format!("cannot read {name}: {error}")))?;
     let lacks_consent = options.prune && !options.yes && !options.dry_run;
     let first = pb::ApplyCatalogPart {

@@ -7,9 +7,10 @@
 
 use super::args::ApiArgs;
 use super::exit::{Code, CommandError};
+use super::renew;
 use super::reply::CommandResult;
-use super::{file_io, renew};
 use pontoon_net::clock;
+use pontoon_net::host::atomic_file;
 use pontoon_net::text;
 use pontoon_net::tls::make::{self, Authority, Pair, Validity};
 use pontoon_net::tls::node_name;
@@ -252,7 +253,7 @@ fn store(folder: &Path, names: [&str; 2], made: &Pair, force: bool) -> Result<Pa
     for (name, text, mode) in [(names[1], &made.key, 0o600), (names[0], &made.cert, 0o644)] {
         let path = folder.join(name);
         let replaced = fs::metadata(&path).ok();
-        file_io::write(&path, text.as_bytes(), mode).map_err(failed(&path))?;
+        atomic_file::replace(&path, text.as_bytes(), mode).map_err(failed(&path))?;
         // When root renews a certificate, the node's user must still be able to read it.
         if let Some(old) = replaced {
             pontoon_net::platform::restore_owner(&path, &old).map_err(failed(&path))?;

@@ -10,19 +10,11 @@ use super::nouns::ApiArgs;
 use super::pages;
 use super::reply::into_reply;
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::FunctionId;
-use pontoon_proto::key;
+use pontoon_schema::derived_id;
 use tonic::{Response, Status};
-use uuid::Uuid;
 
 /// How many ids are tried. An id is taken if a record that had the name was renamed.
 const ATTEMPTS_MAX: u32 = 100;
-
-/// A UUID that depends only on `parts`.
-pub fn derived_id(parts: &[&str]) -> Uuid {
-    let hash = key::hash(&parts.join("\0"));
-    FunctionId::from_random(std::array::from_fn(|at| hash[at])).0
-}
 
 pub(super) async fn tenant(
     api: &ApiArgs,

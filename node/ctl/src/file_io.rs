@@ -32,20 +32,11 @@ pub(super) fn read_text(path: &Path, max: usize, advice: &str) -> io::Result<Str
     Ok(text::decode(&bytes).map_err(io::Error::other)?.into_owned())
 }
 
-/// Writes to standard output, or a file as [`write()`] does.
+/// Writes to standard output, or replaces a file atomically.
 pub(super) fn put(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     if is_stream(path) {
         io::stdout().write_all(content)
     } else {
-        write(path, content, mode)
+        atomic_file::replace(path, content, mode)
     }
-}
-
-/// Replaces a file atomically: writes a temporary file, syncs it, and renames it.
-pub fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    let mut temporary = path.as_os_str().to_owned();
-    // Two processes may write the same file concurrently.
-    temporary.push(format!(".{}.new", std::process::id()));
-    let options = atomic_file::Options::with_mode(mode);
-    atomic_file::write(path, Path::new(&temporary), content, options)
 }

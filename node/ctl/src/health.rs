@@ -2,11 +2,12 @@
 
 use super::client;
 use super::exit::{Code, CommandError};
-use super::findings::{ClusterView, Finding, Headline, Severity};
 use super::nouns::{ApiArgs, Output};
+use super::pages;
 use super::reply::{CommandResult, into_reply, not_found, note};
 use super::table::{json, printable};
-use super::{node_names, pages};
+use pontoon_findings::node_names;
+use pontoon_findings::{ClusterView, Finding, Headline, Severity};
 use pontoon_proto::admin as pb;
 use std::time::Duration;
 

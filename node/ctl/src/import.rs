@@ -7,9 +7,7 @@ use super::table::{json, printable, show};
 use super::{client, file_io};
 use futures::stream;
 use pontoon_proto::admin as pb;
-
-/// The maximum size of an export, in bytes: a key takes 300, so about 800,000 keys.
-pub const EXPORT_MAX: usize = 256 << 20;
+use pontoon_schema::EXPORT_MAX;
 
 /// Bytes of the file in one message: half of what nodes accept.
 const PART: usize = 128 << 10;

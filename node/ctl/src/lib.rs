@@ -4,34 +4,31 @@
 //!
 //! Commands: [`verbs`] dispatches them. [`members`] has those for nodes, regions and the cluster, `routes` those for weights,
 //! regions and sharing, `entities` those that suspend, rename and delete, and `policy` those for a version's settings.
-//! [`apply`] handles catalog files, [`init`] sets up and backs up a cluster, and [`cert`] issues certificates without a
-//! cluster. [`node_config`] is the schema of the files that `init` writes, and [`delegation`] has the records
-//! for a parent zone. The other command modules are named after their commands.
+//! `apply` handles catalog files, [`init`] sets up and backs up a cluster, and [`cert`] issues certificates without a
+//! cluster. The other command modules are named after their commands.
 //!
 //! Connections: `target` selects the cluster, `client` connects and explains errors, `pages` reads long lists, `names` resolves
 //! names to ids, and `ensure` creates missing records.
 //!
 //! Output: `table` formats records, `watch` repeats lists, `file_io` reads and writes files, and [`exit`] has the exit codes.
-//! `unchanged` warns if withdrawing access changed nothing. [`findings`] finds a cluster's problems, also for the console.
+//! `unchanged` warns if withdrawing access changed nothing.
 
 #![cfg_attr(windows, allow(dead_code, reason = "`init` is left out"))]
 
-pub mod apply;
+mod apply;
 mod args;
 mod catalog;
 pub mod cert;
 mod client;
 mod context;
 mod debug;
-pub mod defaults;
-pub mod delegation;
+mod defaults;
 mod ensure;
 mod entities;
 pub mod exit;
 mod explain;
 mod export;
-pub mod file_io;
-pub mod findings;
+mod file_io;
 mod health;
 mod import;
 pub mod init;
@@ -40,8 +37,6 @@ mod links;
 mod local;
 pub mod members;
 mod names;
-pub mod node_config;
-pub mod node_names;
 mod nouns;
 mod pages;
 mod policy;
@@ -65,8 +60,4 @@ mod watch;
 mod worker_token;
 mod workers;
 
-pub use ensure::derived_id;
-pub use import::EXPORT_MAX;
 pub use nouns::{NodeVerb, Noun};
-pub use publish::GRACE as PUBLISHED_GRACE;
-pub use values::duration;

@@ -1,8 +1,8 @@
 //! Reaches the node of this machine through its Unix socket, which its configuration file leads to (O-ADM-1).
 
 use super::exit::{Code, CommandError};
-use super::node_config::ADMIN_SOCKET;
 use pontoon_net::socket::{UnixStream, connect_unix};
+use pontoon_schema::node_config::ADMIN_SOCKET;
 use std::io;
 use std::path::{Path, PathBuf};
 

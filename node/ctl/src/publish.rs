@@ -15,9 +15,6 @@ use serde::Serialize;
 use std::path::Path;
 use std::time::Duration;
 
-/// The default grace period of `publish` and of catalog files. That of `version create` is shorter.
-pub const GRACE: Duration = Duration::from_secs(60);
-
 /// The `--queue` of a new version with `--api openai`: one response may take minutes.
 const LLM_QUEUE: Duration = Duration::from_secs(600);
 
@@ -97,9 +94,12 @@ async fn version(
     };
     let mut versions = into_reply(api, pages::versions(client, request).await)?;
     if versions.is_empty() {
-        let id = ensure::derived_id(&["version", &function.id]).to_string();
+        let id = pontoon_schema::derived_id(&["version", &function.id]).to_string();
         let mut policy = policy.clone();
-        policy.mutable.grace.get_or_insert(GRACE);
+        policy
+            .mutable
+            .grace
+            .get_or_insert(pontoon_schema::PUBLISHED_GRACE);
         let is_default = policy.mutable.wait.or(policy.mutable.queue).is_none();
         let queue = match policy.api {
             Some(_) => Some(LLM_QUEUE),

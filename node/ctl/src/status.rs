@@ -1,11 +1,11 @@
 //! `pontoon status`: prints the URL, each model or function with its machines and load, and any problems, on one screen.
 
 use super::client;
-use super::findings::{Finding, Headline, Kind, Severity};
 use super::health;
 use super::nouns::{ApiArgs, Output};
 use super::reply::{CommandResult, into_reply};
 use super::table::{json, list, printable, wrap};
+use pontoon_findings::{Finding, Headline, Kind, Severity};
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
 use serde_json::json;

@@ -5,7 +5,8 @@
 
 use super::args::{ApiArgs, Output};
 use super::exit::{Code, CommandError, not_found};
-use super::{file_io, local};
+use super::local;
+use pontoon_net::host::atomic_file;
 use pontoon_net::platform;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -164,7 +165,7 @@ impl Contexts {
         let text = toml::to_string(self).map_err(|error| unusable(path, &error))?;
         let folder = path.parent().unwrap_or(Path::new("."));
         fs::create_dir_all(folder)
-            .and_then(|()| file_io::write(path, text.as_bytes(), 0o600))
+            .and_then(|()| atomic_file::replace(path, text.as_bytes(), 0o600))
             .map_err(|error| unusable(path, &error))
     }
 

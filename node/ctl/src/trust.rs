@@ -10,6 +10,7 @@ use super::version_flags::Switch;
 use super::{client, defaults, names, unchanged};
 use pontoon_net::text;
 use pontoon_proto::admin as pb;
+use pontoon_schema::old_defaults;
 use std::path::Path;
 
 const TRUST_SHORT: &[&str] = &[
@@ -68,7 +69,7 @@ pub(super) async fn trust(rules: NewTrust) -> CommandResult {
 async fn manage(client: &mut Client, rules: &NewTrust) -> Result<Option<bool>, CommandError> {
     let api = &rules.of.api;
     let given = rules.manage.map(Switch::is_on);
-    if !defaults::can_store(api, client, defaults::TRUST_MANAGES).await? {
+    if !defaults::can_store(api, client, old_defaults::TRUST_MANAGES).await? {
         if given == Some(true) {
             note("--manage can't be stored yet: repeat this command once the format has risen");
         }

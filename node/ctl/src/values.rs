@@ -1,6 +1,6 @@
 //! Parses the values of CLI flags: weights, durations, regions, counts and rates. Each error describes the expected form.
 
-pub use pontoon_net::duration::parse as duration;
+pub(super) use pontoon_net::duration::parse as duration;
 use std::time::Duration;
 
 /// Reads `VERSION=WEIGHT`.

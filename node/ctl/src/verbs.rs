@@ -19,6 +19,7 @@ use super::{
 use pontoon_net::{clock, random};
 use pontoon_proto::admin as pb;
 use pontoon_proto::key::{self, KeyClass};
+use pontoon_schema::old_defaults;
 
 const VERSION_SHORT: &[&str] = &[
     "id",
@@ -253,7 +254,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
             }
             let no_manage = kind == "client"
                 && !manage
-                && defaults::can_store(&api, &mut client, defaults::KEY_MANAGES).await?;
+                && defaults::can_store(&api, &mut client, old_defaults::KEY_MANAGES).await?;
             let request = pb::CreateKeyRequest {
                 kind: kind.into(),
                 tenant_id: tenant,
@@ -308,7 +309,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
             let unchanged = unchanged::revoke(&mut client, &id, keep_calls).await;
             // The key may be this command's own, which can't ask afterwards.
             let aborts = !keep_calls
-                && defaults::can_store(&api, &mut client, defaults::CALLS_CONTINUE).await?;
+                && defaults::can_store(&api, &mut client, old_defaults::CALLS_CONTINUE).await?;
             let request = pb::RevokeKeyRequest {
                 id,
                 dry_run,

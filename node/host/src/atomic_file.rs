@@ -53,6 +53,22 @@ pub fn write(path: &Path, temporary: &Path, content: &[u8], options: Options) ->
     Ok(())
 }
 
+/// As [`write()`], with these permissions, and a temporary file of this process beside `path`.
+///
+/// # Errors
+///
+/// Any I/O error.
+pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(format!(".{}.new", std::process::id()));
+    write(
+        path,
+        Path::new(&temporary),
+        content,
+        Options::with_mode(mode),
+    )
+}
+
 fn create(path: &Path, content: &[u8], mode: Option<u32>) -> io::Result<()> {
     let mut file = crate::platform::create_file(path, mode)?;
     file.write_all(content)?;

@@ -1,5 +1,5 @@
 //! HTTP/2 settings of connections from clients. Those of connections to workers are in
-//! `node/proxy/src/tunnel/driver.rs`.
+//! `node/tunnel/src/tunnel/driver.rs`.
 //!
 //! Both use the same windows, because a proxy's memory per stream is the amount that it lets either side send ahead of
 //! the other.
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// The flow-control window of a stream, which limits its bytes in flight or buffered here, per direction: 256 KiB.
 ///
-/// A stream transfers one window per round trip; if that is too slow, `node/proxy/src/io/window.rs` grows it.
+/// A stream transfers one window per round trip; if that is too slow, `node/net/src/io/window.rs` grows it.
 pub const STREAM_WINDOW: u32 = 256 * 1024;
 
 /// The smallest flow-control window of a connection. It limits the data that callers without a credential can make one connection

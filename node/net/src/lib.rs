@@ -7,6 +7,7 @@
 //!   [`external`] is the client for external servers. A [`worker_token`] has what a sidecar needs to attach.
 //! * Protocols on an open connection: [`grpc`], [`http1`], [`websocket`], length-prefixed [`messages`], and [`link`]
 //!   for resumable tunnels. [`http2`] has the shared HTTP/2 settings.
+//! * [`io`] has buffers, flow-control windows, and wrappers of byte streams.
 //! * Limits: [`rate`] is a token bucket, [`budget`] limits the memory of windows, and [`descriptors`] raises the limit
 //!   on open files.
 //! * The process: [`cores`] runs the threads that serve clients, [`drain`] and [`shutdown`] stop it gracefully, and
@@ -33,6 +34,7 @@ pub mod forward_proxy;
 pub mod grpc;
 pub mod http1;
 pub mod http2;
+pub mod io;
 pub mod known_servers;
 pub mod link;
 pub mod log;
@@ -44,6 +46,7 @@ pub mod random;
 pub mod rate;
 pub mod shutdown;
 pub mod socket;
+pub mod stdout;
 pub mod tasks;
 pub mod text;
 pub mod tls;

@@ -13,7 +13,7 @@ use pontoon::config::{Config, Layers};
 use pontoon_ctl::exit::CommandError;
 use pontoon_ctl::{NodeVerb, Noun, members, verbs};
 use pontoon_net::tasks::{self, Kind};
-use pontoon_proxy::peer::{LocalNode, Peers};
+use pontoon_peer::{LocalNode, Peers};
 use pontoon_raft::catalog::command::HighestNumbers;
 use pontoon_raft::cluster::Cluster as Groups;
 use pontoon_raft::cluster::recovery::Survivor;

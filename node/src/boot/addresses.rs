@@ -6,8 +6,8 @@
 
 use crate::config::Config;
 use pontoon_net::clock;
+use pontoon_peer::{PeerAddress, Peers};
 use pontoon_proto::id::NodeId;
-use pontoon_proxy::peer::{PeerAddress, Peers};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::cluster::Cluster;
 use std::collections::BTreeMap;

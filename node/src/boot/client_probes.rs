@@ -4,16 +4,16 @@
 
 use crate::config::Config;
 use crate::config::raw::host_of;
-use crate::dns;
 use futures::future::join_all;
 use pontoon_net::socket::{self, TcpStream};
 use pontoon_net::{clock, tasks};
+use pontoon_peer::Peers;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer::NameServer;
-use pontoon_proxy::peer::Peers;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::Node;
 use pontoon_raft::cluster::Cluster;
+use pontoon_schema::node_config::DNS_PORT;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -21,8 +21,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use trust_dns_resolver::proto::rr::Name;
-
-const DNS_PORT: u16 = 53;
 
 /// Two failed probes in a row are reported, so within twice the sum of these: 22 s. The timeout allows for a lost packet.
 const INTERVAL: Duration = Duration::from_secs(8);
@@ -167,7 +165,7 @@ async fn serves_dns(ip: IpAddr, server: NameServer) -> Option<bool> {
     let ports = BTreeSet::from([DNS_PORT, server.port.try_into().ok()?]);
     let queries = ports
         .into_iter()
-        .map(|port| succeeds(dns::probe::ask((ip, port).into(), zone.clone())));
+        .map(|port| succeeds(pontoon_dns::probe::ask((ip, port).into(), zone.clone())));
     join_all(queries).await.into_iter().flatten().max()
 }
 

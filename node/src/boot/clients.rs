@@ -4,9 +4,9 @@
 //! The sockets are really closed, so that a load balancer's TCP health check fails immediately.
 
 use super::parts::Parts;
-use crate::admin::ClientAccess;
 use crate::config::Config;
 use crate::config::raw::host_of;
+use pontoon_admin::ClientAccess;
 use pontoon_auth::LinkBase;
 use pontoon_net::cores::Cores;
 use pontoon_net::drain::{Draining, Stage};
@@ -15,7 +15,7 @@ use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_proxy::call::Context;
 use pontoon_proxy::listen::{self, Listener};
 use pontoon_proxy::proxies::Proxies;
-use pontoon_proxy::session::Sessions;
+use pontoon_scheduler::Sessions;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -120,7 +120,7 @@ pub(super) fn access(parts: &Parts) -> ClientAccess {
             ),
             None => of_cluster.clone()?,
         };
-        let is_public = config.acme.is_some() && pontoon_ctl::init::is_public_name(&host);
+        let is_public = config.acme.is_some() && pontoon_schema::node_config::is_public_name(&host);
         let is_own = front.as_ref().is_some_and(FrontendTls::is_that_of_node);
         Some(pontoon_proto::admin::ClientAccess {
             needs_cluster_ca: url.starts_with("https://") && is_own && !is_public,

@@ -3,8 +3,8 @@
 use crate::config::Config;
 use crate::ops::{self, Sources};
 use pontoon_net::log;
+use pontoon_peer::DiagnoseHandler;
 use pontoon_proto::key;
-use pontoon_proxy::peer::DiagnoseHandler;
 use std::sync::{Arc, OnceLock};
 
 /// The handler returns no files until `sources` is set.

@@ -5,12 +5,11 @@ use super::drain::BrowserNotice;
 use super::facts;
 use super::parts::Parts;
 use crate::config::Config;
-use crate::config::location::Location;
 use crate::config::raw::DNS_ZONE;
-use crate::dns::{self, Counters, Isolation, Member, Region, Report, Snapshot, Sockets};
+use pontoon_dns::{Counters, Isolation, Location, Member, Region, Report, Snapshot, Sockets};
 use pontoon_net::drain::Draining;
+use pontoon_peer::Peers;
 use pontoon_proto::id::NodeId;
-use pontoon_proxy::peer::Peers;
 use pontoon_raft::catalog::command::{Node, NodeStatus};
 use pontoon_raft::cluster::Cluster;
 use std::collections::BTreeSet;
@@ -34,7 +33,7 @@ pub(super) fn serve(
     )
 }
 
-fn observer(parts: &Parts, draining: Draining) -> dns::Observe {
+fn observer(parts: &Parts, draining: Draining) -> pontoon_dns::Observe {
     let cluster = parts.cluster.clone();
     let peers = parts.peers.clone();
     let region = parts.config.region.clone();

@@ -2,11 +2,10 @@
 //! bootstrap of its cluster. Each function returns when the node may stop, after a drain if it needs one.
 
 use super::parts::Parts;
-use crate::admin;
 use pontoon_net::drain::Stage;
 use pontoon_net::shutdown::Signals;
 use pontoon_net::{clock, tasks};
-use pontoon_proxy::peer::Peers;
+use pontoon_peer::Peers;
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::identity::SECOND_CLUSTER_EXPORT;
 use std::sync::Arc;
@@ -37,7 +36,7 @@ pub(super) async fn second_cluster(peers: &Peers, cluster: &Cluster) -> String {
     let catalog = cluster.catalog().state();
     let marked = tasks::blocking(move || {
         let export = identity.dir().join(SECOND_CLUSTER_EXPORT);
-        match admin::save(&catalog, &identity.cluster(), &export) {
+        match pontoon_admin::save(&catalog, &identity.cluster(), &export) {
             Ok(()) => identity.set_second_cluster().to_string(),
             // Without the mark, the next start tries again.
             Err(error) => format!(

@@ -2,26 +2,22 @@
 
 use super::parts::Parts;
 use super::{client_probes, old_format, resources, warnings};
-use crate::admin::{CallFacts, rejected_sidecars};
-use crate::dns;
 use crate::ops::Sources;
-use crate::ops::console::Console;
 use crate::ops::overview::{
     FunctionFacts, NodeFacts, Overview, VERSIONS_MAX, VersionFacts, WORKERS_MAX, WorkerFacts,
 };
 use crate::ops::ready::{DirectoryFacts, Facts, GroupFacts};
+use pontoon_admin::{CallFacts, Console, rejected_sidecars};
 use pontoon_auth::Expiry;
+use pontoon_health::{Activity, Counted, function_labels};
 use pontoon_net::clock;
 use pontoon_net::drain::{DrainControl, Draining, Stage};
 use pontoon_net::metrics::Histogram;
 use pontoon_net::tls::Certificate;
+use pontoon_peer::Peers;
 use pontoon_proto::id::{NodeId, VersionId};
 use pontoon_proto::peer::{NodeState, node_state};
 use pontoon_proxy::call::CatalogReplica as _;
-use pontoon_proxy::health::Counted;
-use pontoon_proxy::peer::Peers;
-use pontoon_proxy::telemetry::activity::Activity;
-use pontoon_proxy::telemetry::traffic::function_labels;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::NodeStatus;
 use pontoon_raft::cluster::Cluster;
@@ -40,7 +36,7 @@ pub(super) fn sources(
     parts: &Parts,
     draining: Draining,
     switch: &DrainControl,
-    questions: Option<Arc<dns::Counters>>,
+    questions: Option<Arc<pontoon_dns::Counters>>,
     console: Console,
 ) -> Sources {
     let storing = parts.cluster.clone();
@@ -130,7 +126,7 @@ pub(super) fn switch(parts: &Parts, draining: Draining) -> DrainControl {
             settings: settings.clone(),
             acme_hosts: acme_hosts.clone(),
             location: config.location.map(Into::into),
-            has_geo_database: dns.as_ref().is_some_and(dns::Server::has_database),
+            has_geo_database: dns.as_ref().is_some_and(pontoon_dns::Server::has_database),
             wants_client_probes: config.wants_client_probes,
             reached_clients: probes.clients.reached,
             unreached_clients: probes.clients.unreached,

@@ -2,7 +2,6 @@
 //!
 //! A stale replica may lack a revocation, and so may one that differs from its leader. The node is then not ready, and rejects new calls; calls in flight continue.
 
-use crate::admin;
 use pontoon_net::tasks;
 use pontoon_proto::id::GroupId;
 use pontoon_raft::cluster::Cluster;
@@ -99,7 +98,9 @@ impl Freshness {
         tasks::spawn(tasks::Kind::Worker, "export of the catalog", async move {
             let path = identity.dir().join(DIFFERING_EXPORT);
             let file = path.display().to_string();
-            match tasks::blocking(move || admin::save(&catalog, &identity.cluster(), &path)).await {
+            match tasks::blocking(move || pontoon_admin::save(&catalog, &identity.cluster(), &path))
+                .await
+            {
                 Ok(Ok(())) => tracing::warn!(
                     file,
                     "saved this node's catalog, which differs from the leader's"

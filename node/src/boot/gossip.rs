@@ -1,9 +1,9 @@
 //! Lets the pings between nodes exchange what each has learned from its calls.
 
+use pontoon_health::Activity;
+use pontoon_peer::{Gossip, Peers};
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer::PingReply;
-use pontoon_proxy::peer::{Gossip, Peers};
-use pontoon_proxy::telemetry::activity::Activity;
 
 struct Exchange(Activity);
 

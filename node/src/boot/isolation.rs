@@ -4,10 +4,10 @@
 //! three regions, the others have a quorum without this one, and serve its clients better. With fewer, this node may be
 //! the only survivor. It also stays in DNS if its sidecars reach no quorum in other regions.
 
-use crate::dns::Isolation;
-use pontoon_proxy::port::WorkerPort;
+use pontoon_dns::Isolation;
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::group::Quorum;
+use pontoon_tunnel::WorkerPort;
 use std::collections::BTreeSet;
 
 /// With at least this many regions, none has a majority of the catalog's voters.

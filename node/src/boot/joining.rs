@@ -19,11 +19,11 @@ use pontoon_net::socket::TcpListener;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_net::tls::Certificate;
 use pontoon_net::tls::accept::Incoming;
+use pontoon_peer::{Handlers, Peers};
 use pontoon_proto::format::FORMAT;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer as pb;
 use pontoon_proto::peer::NodeState;
-use pontoon_proxy::peer::{self, Handlers, Peers};
 use pontoon_proxy::telemetry::counters::Counters;
 use pontoon_raft::catalog::command::{Admission, Command, Node, NodeStatus, Origin, Reply};
 use pontoon_raft::cluster::Cluster;
@@ -71,7 +71,7 @@ pub(super) async fn join(
     let handlers = handlers_while_joining(identity);
     let stopped = stop.clone();
     let serving = tasks::spawn(Kind::Worker, "greetings", async move {
-        peer::serve(&mut incoming, served_peers, None, handlers, stopped).await;
+        pontoon_peer::serve(&mut incoming, served_peers, None, handlers, stopped).await;
         incoming
     });
     let initial_member = config.number().filter(|_| config.bootstrap);
@@ -284,8 +284,8 @@ async fn blocking<T: Send + 'static>(
 fn handlers_while_joining(identity: &Arc<Identity>) -> Handlers {
     Handlers {
         pass: Arc::new(|_, _, _| async { pb::pass_reply::Outcome::NotAttached }.boxed()),
-        relay: pontoon_proxy::peer::reject_relays(),
-        reach: pontoon_proxy::peer::reject_remote_tunnels(),
+        relay: pontoon_peer::reject_relays(),
+        reach: pontoon_peer::reject_remote_tunnels(),
         greet: greet_handler(identity),
         admit: Arc::new(|_| {
             let status = Status::unavailable("this node has not been admitted itself yet");
@@ -304,7 +304,7 @@ fn handlers_while_joining(identity: &Arc<Identity>) -> Handlers {
 }
 
 /// Handles the greeting in which another initial member presents its data directory's id.
-pub(super) fn greet_handler(identity: &Arc<Identity>) -> peer::GreetHandler {
+pub(super) fn greet_handler(identity: &Arc<Identity>) -> pontoon_peer::GreetHandler {
     let identity = identity.clone();
     Arc::new(move |node, data_dir_id| {
         let identity = identity.clone();
@@ -322,7 +322,7 @@ pub(super) fn admit_handler(
     config: &Arc<Config>,
     cluster: &Cluster,
     peers: &Peers,
-) -> peer::AdmitHandler {
+) -> pontoon_peer::AdmitHandler {
     let config = config.clone();
     let cluster = cluster.clone();
     let peers = peers.clone();

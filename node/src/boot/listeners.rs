@@ -2,11 +2,10 @@
 
 use super::error::Error;
 use crate::config::Config;
-use crate::dns::Sockets;
+use pontoon_dns::Sockets;
 use pontoon_net::socket::{self, TcpListener};
 use pontoon_net::tls::Tls;
 use pontoon_net::tls::accept::Incoming;
-use pontoon_proxy::peer;
 use std::net::SocketAddr;
 
 pub(super) struct Listeners {
@@ -39,7 +38,7 @@ impl Listeners {
                 None => None,
             },
             worker: bind("sidecars (listen.worker)", config.listen.worker).await?,
-            peer: peer::incoming(
+            peer: pontoon_peer::incoming(
                 bind("other nodes (listen.peer)", config.listen.peer).await?,
                 tls,
             ),

@@ -2,8 +2,8 @@
 //!
 //! `pontoon region recover` asks an operator, because another node may have a better replica. Here there is no other.
 
+use pontoon_peer::Peers;
 use pontoon_proto::id::GroupId;
-use pontoon_proxy::peer::Peers;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command, Region, Reply};
 use pontoon_raft::cluster::Cluster;

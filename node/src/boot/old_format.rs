@@ -2,7 +2,7 @@
 //!
 //! The node still replicates the catalog and votes in it, so that the format can rise once all members support that.
 
-use crate::admin::upgrade_advice;
+use pontoon_admin::upgrade_advice;
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::wakes;
 use std::time::Duration;

@@ -6,16 +6,14 @@ use crate::config::Config;
 use crate::ops::ready::Readiness;
 use crate::waits::Waits;
 use pontoon_auth::Authority;
+use pontoon_health::Activity;
 use pontoon_net::tls::frontend::FrontendTls;
-use pontoon_proxy::balance::Balancer;
+use pontoon_peer::Peers;
 use pontoon_proxy::call::InFlight;
-use pontoon_proxy::peer::Peers;
-use pontoon_proxy::port::WorkerPort;
-use pontoon_proxy::session::Sessions;
-use pontoon_proxy::telemetry::activity::Activity;
 use pontoon_proxy::telemetry::counters::Counters;
-use pontoon_proxy::telemetry::metrics::Metrics;
 use pontoon_raft::cluster::Cluster;
+use pontoon_scheduler::{Balancer, Sessions};
+use pontoon_tunnel::{Metrics, WorkerPort};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -42,7 +40,7 @@ pub(super) struct Parts {
     pub(super) replicas: Replicas,
     pub(super) authority: Option<Authority>,
     /// The DNS server, if it is configured.
-    pub(super) dns: Option<crate::dns::Server>,
+    pub(super) dns: Option<pontoon_dns::Server>,
 }
 
 /// The settings of the client listeners.

@@ -4,11 +4,10 @@
 use super::addresses::{self, Addresses};
 use super::lost_sessions;
 use super::removal::{self, Removal, RemovalReason, out_of_date};
-use crate::admin;
 use crate::config::Config;
 use pontoon_net::{clock, random};
+use pontoon_peer::Peers;
 use pontoon_proto::id::NodeBoot;
-use pontoon_proxy::peer::Peers;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command, Incarnation, Node, NodeStatus, Reply};
 use pontoon_raft::cluster::Cluster;
@@ -126,7 +125,7 @@ async fn save(config: &Config, id: [u8; 16], generation: u64, state: Arc<Catalog
         return;
     }
     let to = path.clone();
-    let saved = pontoon_net::tasks::blocking(move || admin::save(&state, &id, &to)).await;
+    let saved = pontoon_net::tasks::blocking(move || pontoon_admin::save(&state, &id, &to)).await;
     match saved.map_err(io::Error::other).flatten() {
         Ok(()) => tracing::warn!(
             file = %path.display(),

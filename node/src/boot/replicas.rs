@@ -2,22 +2,22 @@
 
 use super::freshness::Freshness;
 use super::{isolation, old_format};
-use crate::dns::Isolation;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use pontoon_auth::KeyUses;
+use pontoon_dns::Isolation;
 use pontoon_net::clock;
 use pontoon_proto::id::{KeyId, NodeBoot, NodeId, RegionId, VersionId};
 use pontoon_proto::key;
 use pontoon_proto::worker as pb;
 use pontoon_proxy::call::CatalogReplica;
-use pontoon_proxy::port::{Directories, Grant, KeyRejection, NoResponse, WorkerPort};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command as CatalogCommand, KeyKind, NodeStatus};
 use pontoon_raft::cluster::{AttachedWorkers, Cluster};
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Command, Effect, Reply};
 use pontoon_raft::group::Group;
+use pontoon_tunnel::{Directories, Grant, KeyRejection, NoResponse, WorkerPort};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{broadcast, watch};

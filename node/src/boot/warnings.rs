@@ -1,16 +1,16 @@
 //! Collects the facts from which a node's own warnings are computed.
 
 use super::parts::Parts;
-use crate::admin::{OwnCertificate, OwnFacts, PeerPath};
 use crate::config::Config;
 use crate::config::raw::TimingName;
+use pontoon_admin::{OwnCertificate, OwnFacts, PeerPath};
 use pontoon_auth::Expiry;
 use pontoon_net::clock;
 use pontoon_net::tls::Tls;
+use pontoon_peer::Peers;
 use pontoon_proto::format::FORMAT;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer::Warning;
-use pontoon_proxy::peer::Peers;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::cluster::Cluster;
 use std::path::Path;

@@ -8,32 +8,26 @@ use super::parts::{Clients, Parts};
 use super::replicas::Replicas;
 use super::{clients, diagnosis, dns, facts, joining, key_uses, memory, old_format};
 use crate::config::Config;
+use crate::ops;
 use crate::ops::Sources;
-use crate::ops::console::Console;
 use crate::waits::Waits;
-use crate::{admin, ops};
 use futures::FutureExt as _;
+use pontoon_admin::Console;
 use pontoon_auth::Authority;
 use pontoon_auth::Tokens;
+use pontoon_health::{Activity, Health};
 use pontoon_net::cores::Cores;
 use pontoon_net::descriptors;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_net::tls::accept::{ClientAuth, Port};
+use pontoon_peer::Peers;
 use pontoon_proto::cluster::shown;
-use pontoon_proxy::admission::Limiter;
-use pontoon_proxy::balance::Balancer;
 use pontoon_proxy::call;
 use pontoon_proxy::call::Limits;
-use pontoon_proxy::health::Health;
-use pontoon_proxy::peer;
-use pontoon_proxy::peer::Peers;
-use pontoon_proxy::port::{self, Identity, WorkerPort};
-use pontoon_proxy::session::Sessions;
-use pontoon_proxy::telemetry::activity::Activity;
 use pontoon_proxy::telemetry::counters::Counters;
 use pontoon_proxy::telemetry::log_limiter::LogLimiter;
-use pontoon_proxy::telemetry::metrics::Metrics;
-use pontoon_proxy::upstream::Upstream;
+use pontoon_scheduler::{Balancer, Limiter, Sessions};
+use pontoon_tunnel::{Identity, Metrics, Upstream, WorkerPort};
 
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::directory::command::EndReason;
@@ -86,7 +80,7 @@ impl Parts {
             name: config.name.clone(),
         };
         let directories = Arc::new(replicas.clone());
-        let retiring = pontoon_proxy::port::retire_models(cluster.clone(), directories.clone());
+        let retiring = pontoon_tunnel::retire_models(cluster.clone(), directories.clone());
         tasks::spawn(Kind::Critical, "model lists", retiring);
         let nodes = Arc::new(peers.clone());
         let tracking = activity.workers.losses.clone().track(cluster.clone());
@@ -137,7 +131,7 @@ impl Parts {
         let aborting = super::revocations::abort_calls(cluster.clone(), Arc::clone(&in_flight));
         tasks::spawn(Kind::Critical, "revocations", aborting);
         Parts {
-            dns: config.dns_service.clone().map(crate::dns::Server::new),
+            dns: config.dns_service.clone().map(pontoon_dns::Server::new),
             config,
             cluster,
             peers,
@@ -171,24 +165,26 @@ impl Parts {
         let draining = self.drain.stages().listener();
         let switch = facts::switch(self, draining.clone());
         let port = self.port.clone();
-        let pass: peer::PassHandler = Arc::new(move |worker, message, confirm| {
+        let pass: pontoon_peer::PassHandler = Arc::new(move |worker, message, confirm| {
             let port = port.clone();
             async move { port.pass_here(worker, message, confirm).await }.boxed()
         });
         let port = self.port.clone();
-        let relay: peer::RelayHandler = Arc::new(move |open, frames| port.relayed(&open, frames));
+        let relay: pontoon_peer::RelayHandler =
+            Arc::new(move |open, frames| port.relayed(&open, frames));
         let port = self.port.clone();
-        let reach: peer::ReachHandler = Arc::new(move |wish, frames| port.reached(wish, frames));
+        let reach: pontoon_peer::ReachHandler =
+            Arc::new(move |wish, frames| port.reached(wish, frames));
         let sessions = self.sessions.clone();
-        let closes: peer::ClosesHandler = Arc::new(move |asked| sessions.happened(asked));
+        let closes: pontoon_peer::ClosesHandler = Arc::new(move |asked| sessions.happened(asked));
         let calls = self.in_flight.clone();
-        let end_calls: peer::EndCallsHandler = Arc::new(move |request| calls.end(request));
+        let end_calls: pontoon_peer::EndCallsHandler = Arc::new(move |request| calls.end(request));
         // Set later, to break a cycle: diagnostics need the ops sources, whose console needs the admin API, which
         // serves diagnostics.
         let told: Arc<OnceLock<Sources>> = Arc::default();
         let diagnose = diagnosis::handler(&self.config, told.clone());
         let peers = self.peers.clone();
-        let handlers = peer::Handlers {
+        let handlers = pontoon_peer::Handlers {
             pass,
             relay,
             reach,
@@ -226,7 +222,7 @@ impl Parts {
         let mut incoming = listeners.peer;
         let stopped = stop.clone();
         tasks::spawn(Kind::Critical, "peer port", async move {
-            peer::serve(&mut incoming, peers, Some(cluster), handlers, stopped).await;
+            pontoon_peer::serve(&mut incoming, peers, Some(cluster), handlers, stopped).await;
         });
         let worker_tls = Port::new("worker", self.peers.tls().cloned(), ClientAuth::None)
             .allow_clear_text(self.config.clear_sidecars);
@@ -235,10 +231,10 @@ impl Parts {
         let link_base = clients::link_base(&self.config);
         let (to_worker_port, shared) = tokio::sync::mpsc::channel(SHARED_MAX);
         if self.config.acme.is_some() {
-            crate::acme::protect(&self.config.data_dir);
+            pontoon_acme::protect(&self.config.data_dir);
         }
         if let Some(front) = &self.clients.frontend {
-            crate::acme::start(
+            pontoon_acme::start(
                 self.cluster.catalog(),
                 &self.peers,
                 front,
@@ -248,7 +244,8 @@ impl Parts {
                 front.admit_sidecars(to_worker_port);
             }
         }
-        let operators = admin::Context {
+        let operators = pontoon_admin::Context {
+            build: crate::version::text(),
             access: clients::access(self),
             acme: self.config.acme.clone(),
             describe_dns: {
@@ -284,7 +281,7 @@ impl Parts {
             "ops port",
             ops::serve(listeners.ops, self.config.ops_proxies.clone(), sources),
         );
-        let worker_port = port::serve(
+        let worker_port = pontoon_tunnel::serve_worker_port(
             listeners.worker,
             shared,
             worker_tls,
@@ -296,8 +293,8 @@ impl Parts {
             let telling = webhook.run(self.cluster.clone(), facts::versions(self));
             tasks::spawn(Kind::Critical, "webhook", telling);
         }
-        let socket = admin::Socket::bind(&self.config.data_dir);
-        let admin = admin::serve(listeners.admin, socket, operators, stop.clone());
+        let socket = pontoon_admin::Socket::bind(&self.config.data_dir);
+        let admin = pontoon_admin::serve(listeners.admin, socket, operators, stop.clone());
         tasks::spawn(Kind::Critical, "admin port", async move {
             if let Err(error) = admin.await {
                 tracing::error!(%error, "the admin listener failed");

@@ -11,11 +11,11 @@ mod reference;
 #[cfg_attr(windows, path = "windows.rs")]
 mod system;
 
-use crate::demo;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use clap_complete::Shell;
 use pontoon_ctl::exit::{Code, CommandError};
 use pontoon_ctl::{NodeVerb, Noun, cert, members, verbs};
+use pontoon_dev::demo;
 use pontoon_sidecar as sidecar;
 use std::io::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};

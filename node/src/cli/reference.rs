@@ -149,7 +149,7 @@ fn cli_reference_is_current() {
 
 /// The role that the handler of a method requires.
 fn role(method: &str) -> &'static str {
-    let handlers = include_str!("../admin/service/mod.rs").split("async fn ");
+    let handlers = include_str!("../../admin/src/service/mod.rs").split("async fn ");
     let is_named = |handler: &&str| {
         handler
             .split('(')

@@ -2,8 +2,8 @@
 
 pub(super) use crate::boot::Options as NodeOptions;
 pub(super) use crate::boot::recovery::{Options as RecoveryOptions, run as recover_catalog};
-pub(super) use crate::dev::Options as DevOptions;
 pub(super) use pontoon_ctl::init::{Options as InitOptions, run as init};
+pub(super) use pontoon_dev::cluster::Options as DevOptions;
 
 use pontoon_ctl::exit::{Code, CommandError};
 use pontoon_sidecar as sidecar;
@@ -59,7 +59,7 @@ pub(super) async fn node(options: NodeOptions) -> Result<(), CommandError> {
 }
 
 pub(super) async fn dev(options: DevOptions) -> Result<(), CommandError> {
-    crate::dev::run(options)
+    pontoon_dev::cluster::run(options)
         .await
         .map_err(|error| CommandError::new(Code::Other, error.to_string()))
 }

@@ -2,10 +2,10 @@
 
 use super::raw::{Raw, host_of};
 use super::{ConfigError, bad};
-use crate::acme::{Delegation, Settings};
-use pontoon_ctl::init::{is_email, is_public_name};
+use pontoon_acme::{Delegation, Settings};
 use pontoon_net::external::ExternalServer;
 use pontoon_net::tls::dial::Trust;
+use pontoon_schema::node_config::{is_email, is_public_name};
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 

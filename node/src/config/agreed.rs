@@ -2,7 +2,7 @@
 
 use super::DnsService;
 use super::raw::Raw;
-use pontoon_ctl::node_config::{AGREED_SETTINGS, CLUSTER_HOST, DNS_SETTINGS};
+use pontoon_schema::node_config::{AGREED_SETTINGS, CLUSTER_HOST, DNS_SETTINGS};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
 use toml::Value;

@@ -6,26 +6,24 @@
 mod acme;
 mod agreed;
 mod authority;
-pub mod dns_service;
+mod dns_service;
 pub mod layers;
 mod listeners;
-pub mod location;
 mod names;
 #[cfg(test)]
 mod page;
-pub mod prefixes;
 mod public;
 mod ranges;
 mod redacted;
 mod warnings;
 mod webhook;
 
-pub use dns_service::DnsService;
 pub use layers::{Layers, Origin};
 pub use names::MissingNames;
-pub use pontoon_ctl::node_config as raw;
+pub use pontoon_schema::node_config as raw;
 
 use crate::waits::Webhook;
+use pontoon_dns::DnsService;
 use pontoon_net::discovery::address::Address;
 use pontoon_net::discovery::is_label;
 use pontoon_net::text;
@@ -118,7 +116,7 @@ pub struct Config {
     /// The DNS server for the cluster's own zone; `None` if it is off.
     pub dns_service: Option<DnsService>,
     /// The location of its region, if that is configured.
-    pub location: Option<location::Location>,
+    pub location: Option<pontoon_dns::Location>,
     /// Limits and timeouts for clients.
     pub limits: raw::Limits,
     /// Settings for cookies, client addresses and function hosts.
@@ -136,7 +134,7 @@ pub struct Config {
     /// The webhook that is notified when calls wait for workers.
     pub webhook: Option<Webhook>,
     /// Set if the node orders public certificates.
-    pub acme: Option<std::sync::Arc<crate::acme::Settings>>,
+    pub acme: Option<std::sync::Arc<pontoon_acme::Settings>>,
 }
 
 /// The TLS files, and the cluster name that certificates contain.

@@ -138,7 +138,7 @@ impl Config {
                     missing.join(", ")
                 ),
                 cure,
-                kind: pontoon_ctl::findings::Kind::Setting.into(),
+                kind: pontoon_findings::Kind::Setting.into(),
                 ..Warning::default()
             },
             names: missing,

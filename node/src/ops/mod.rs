@@ -1,22 +1,21 @@
-//! The ops port: `/livez`, `/readyz` and `/metrics` of this process, and the cluster's web [`console`].
+//! The ops port: `/livez`, `/readyz` and `/metrics` of this process, and the cluster's web console.
 //!
 //! It serves HTTP/1.1 in plaintext and, if the node has a certificate, over TLS, detected by the first byte. [`ready`]
 //! decides `/readyz`, [`metrics`] formats the numbers, and [`probe`] strips a load balancer's PROXY header. All values
 //! come from [`Sources`], which never contact another machine, so a probe takes microseconds and never hangs.
 
-pub mod console;
 pub mod overview;
 mod probe;
 pub mod ready;
 
 use bytes::Bytes;
-use console::Console;
 use http::{Method, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use overview::Overview;
-use pontoon_ctl::findings::Finding;
+use pontoon_admin::Console;
+use pontoon_findings::Finding;
 use pontoon_net::log::RepeatFilter;
 use pontoon_net::metrics;
 use pontoon_net::socket::{self, TcpListener, TcpStream};
@@ -25,7 +24,7 @@ use pontoon_net::tls::Certificate;
 use pontoon_net::tls::accept::HANDSHAKE;
 use pontoon_proto::peer::NodeState;
 use pontoon_proxy::proxies::Proxies;
-use pontoon_proxy::telemetry::metrics::Metrics;
+use pontoon_tunnel::Metrics;
 use ready::{Facts, GroupFacts, Readiness};
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -225,8 +224,12 @@ pub fn metrics_page(sources: &Sources) -> String {
     metrics::process(&mut text);
     render_groups(&(sources.facts)().groups, &mut text);
     (sources.overview)().render(&mut text);
-    if let Some(Ok(seen)) = sources.console.as_ref().map(|console| console.admin.seen()) {
-        render_findings(&seen.findings(None), &mut text);
+    if let Some(findings) = sources
+        .console
+        .as_ref()
+        .and_then(|console| console.findings())
+    {
+        render_findings(&findings, &mut text);
     }
     let certificates = (sources.certificates)();
     render_certificates(&certificates, pontoon_net::clock::unix_seconds(), &mut text);

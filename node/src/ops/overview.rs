@@ -1,10 +1,10 @@
 //! Defines and renders the Prometheus metrics of nodes, functions, versions, workers, Raft latencies and the disk, as this node
 //! sees them.
 
-use crate::admin::FunctionStatus;
+use pontoon_admin::FunctionStatus;
+use pontoon_health::Problem;
 use pontoon_net::metrics::{Histogram, header, sample};
 use pontoon_proto::id::{FunctionId, VersionId, WorkerId};
-use pontoon_proxy::health::Problem;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -6,13 +6,14 @@
 
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
-use pontoon::demo::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
-use pontoon::demo::inference::model_infer_request::InferInputTensor;
-use pontoon::demo::inference::{
+use pontoon_dev::demo::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
+use pontoon_dev::demo::inference::model_infer_request::InferInputTensor;
+use pontoon_dev::demo::inference::{
     ModelInferRequest, ModelMetadataRequest, ModelReadyRequest, ServerReadyRequest,
 };
-use pontoon::demo::tensor::{self, Data, Encoding, Tensor};
-use pontoon::demo::worker::Worker;
+use pontoon_dev::demo::tensor;
+use pontoon_dev::demo::tensor::{Data, Encoding, Tensor};
+use pontoon_dev::demo::worker::Worker;
 use pontoon_net::{socket, tasks};
 use tonic::transport::Channel;
 use tonic::{Code, Request};

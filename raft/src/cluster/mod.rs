@@ -23,6 +23,7 @@ pub(crate) use replica::SNAPSHOT_EVERY;
 use crate::autopilot::{self, Context};
 use crate::boots::Boots;
 use crate::catalog::Catalog;
+use crate::catalog::command::Limited;
 use crate::directory::Directory;
 use crate::group::network::Transport;
 use crate::group::serve::{Registry, Rejection};
@@ -289,6 +290,16 @@ impl Cluster {
             .values()
             .map(|group| self.local_directory(group))
             .collect()
+    }
+
+    /// The sessions of a tenant or version in all regions, according to this node's replicas.
+    pub fn count_sessions(&self, of: Limited) -> u64 {
+        let regions = self.0.regions.load();
+        let counts = regions.values().map(|group| match of {
+            Limited::Tenant(id) => group.state().sessions_of_tenant(id),
+            Limited::Version(id) => group.state().sessions_of_version(id),
+        });
+        counts.sum()
     }
 
     /// Notifies when a group is added to [`Self::regions`].

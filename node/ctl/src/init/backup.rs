@@ -11,9 +11,10 @@ use crate::nouns::Backup;
 use crate::reply::{CommandResult, note};
 use crate::table::show;
 use crate::target::Target;
-use crate::{EXPORT_MAX, client, export, file_io};
+use crate::{client, export, file_io};
 use pontoon_net::text;
 use pontoon_proto::{admin as pb, key};
+use pontoon_schema::EXPORT_MAX;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 

@@ -15,7 +15,6 @@ use super::usage;
 use super::{machine, next_steps, obstacles, public, unit};
 use crate::catalog::DEFAULT_TENANT;
 use crate::exit::CommandError;
-use crate::node_config::Raw;
 use crate::reply::{CommandResult, into_reply};
 use crate::table::printable;
 use crate::target::{self, Contexts, Target};
@@ -24,6 +23,7 @@ use pontoon_net::tls::make::{self, Authority, Validity};
 use pontoon_net::{clock, random, text};
 use pontoon_proto::admin as pb;
 use pontoon_proto::key::{self, KeyClass};
+use pontoon_schema::node_config::Raw;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
@@ -98,7 +98,7 @@ fn serve_dns(config: &mut Raw, public_ip: IpAddr, region: &str) -> Result<(), Co
     })?;
     config.dns_service.listen = Some(SocketAddr::new(
         machine::dns_address(&config.dns_service, public_ip, None)?,
-        machine::DNS_PORT,
+        pontoon_schema::node_config::DNS_PORT,
     ));
     config.dns_service.zone = Some(zone.clone());
     if config.acme.email.is_some() {
@@ -310,7 +310,7 @@ fn remaining_steps(options: &Options, plan: &Plan, config: &Raw) -> String {
         )
     } else {
         let name = config.cluster.host.as_ref().unwrap_or(host);
-        let name = if super::is_public_name(name) {
+        let name = if pontoon_schema::node_config::is_public_name(name) {
             name
         } else {
             "the cluster's DNS name"

@@ -6,7 +6,6 @@ use super::files::{self, NewFiles};
 use super::named_file::NamedFile;
 use super::usage;
 use crate::exit::{Code, CommandError};
-use crate::node_config::{Raw, Seed};
 use crate::table::printable;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -15,6 +14,7 @@ use pontoon_net::tls::{self, Tls};
 use pontoon_net::{clock, grpc, random, socket};
 use pontoon_proto::peer::peer_client::PeerClient;
 use pontoon_proto::{cluster, peer as pb};
+use pontoon_schema::node_config::{Raw, Seed};
 use std::time::Duration;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,8 +3,8 @@
 
 use super::layout;
 use super::named_file::NamedFile;
-use crate::node_config::{Advertise, Listen, Member, Raw};
 use crate::reply::CommandResult;
+use pontoon_schema::node_config::{Advertise, Listen, Member, Raw};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 

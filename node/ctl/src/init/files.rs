@@ -2,7 +2,7 @@
 //! fails.
 
 use crate::exit::{Code, CommandError};
-use crate::file_io;
+use pontoon_net::host::atomic_file;
 use std::fs::{self, Permissions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, chown};
@@ -149,7 +149,7 @@ fn require_absent(path: &Path) -> Result<(), CommandError> {
 
 /// Replaces a file that this run has created.
 pub(super) fn replace(path: &Path, content: &str, mode: u32) -> Result<(), CommandError> {
-    file_io::write(path, content.as_bytes(), mode).map_err(failed(path))
+    atomic_file::replace(path, content.as_bytes(), mode).map_err(failed(path))
 }
 
 /// Changes the owner, if there is one.

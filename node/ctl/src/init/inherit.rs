@@ -6,8 +6,8 @@ use super::node_files::Secrets;
 use super::source::Source;
 use super::usage;
 use crate::exit::CommandError;
-use crate::node_config::{Advertise, Cluster, DnsService, Raw, Tls};
 use pontoon_net::tls::make::{self, Authority};
+use pontoon_schema::node_config::{Advertise, Cluster, DnsService, Raw, Tls};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -68,7 +68,7 @@ impl Source {
         hosts.splice(..0, of_cluster);
         hosts.retain(|host| host != own);
         hosts.push(own.to_owned());
-        hosts.retain(|host| super::is_public_name(host));
+        hosts.retain(|host| pontoon_schema::node_config::is_public_name(host));
         hosts
     }
 

@@ -1,8 +1,8 @@
 //! Formats a node's configuration as the commented TOML file that `pontoon init` writes.
 
 use super::usage;
-use crate::node_config::Raw;
 use crate::reply::CommandResult;
+use pontoon_schema::node_config::Raw;
 use toml::{Table, Value};
 
 const HEADER: &str = "# All keys are described in configuration.md. Check this file with: pontoon node --config FILE --check\n\n";

@@ -2,11 +2,9 @@
 
 use super::usage;
 use crate::exit::CommandError;
-use crate::node_config::DnsService;
+use pontoon_schema::node_config::DNS_PORT;
+use pontoon_schema::node_config::DnsService;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-
-/// The port of DNS.
-pub(super) const DNS_PORT: u16 = 53;
 
 /// Addresses that are reserved for documentation (RFC 5737, RFC 3849), so that only a default route leads to them.
 const REMOTE_V4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 254);

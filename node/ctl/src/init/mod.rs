@@ -51,12 +51,9 @@ mod source;
 #[cfg(unix)]
 mod unit;
 
-pub use super::node_config::is_public_name;
 pub(crate) use backup::run as backup;
 #[cfg(unix)]
 pub use options::Options;
-#[cfg(unix)]
-pub use public::is_email;
 
 use super::exit::{Code, CommandError};
 #[cfg(unix)]

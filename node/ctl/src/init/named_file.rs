@@ -1,6 +1,6 @@
 //! The files that a node's configuration names.
 
-use crate::node_config::Raw;
+use pontoon_schema::node_config::Raw;
 use std::path::{Path, PathBuf};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

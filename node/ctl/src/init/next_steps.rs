@@ -1,7 +1,7 @@
 //! Tells the operator which ports to open and which DNS records to add for a node with a public address.
 
-use crate::delegation;
-use crate::node_config::{Raw, host_of};
+use pontoon_schema::delegation;
+use pontoon_schema::node_config::{Raw, host_of};
 
 /// The lines about the firewall, and about the parent zone if the node is one of the zone's name servers.
 pub(super) fn of_node(config: &Raw) -> String {

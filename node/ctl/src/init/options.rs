@@ -3,9 +3,9 @@
 use super::config::{Node, Ports};
 use super::{machine, usage};
 use crate::exit::CommandError;
-use crate::node_config::SurviveName;
 use pontoon_net::discovery::address::Address;
 use pontoon_net::discovery::is_label;
+use pontoon_schema::node_config::SurviveName;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU16;

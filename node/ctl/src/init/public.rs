@@ -6,13 +6,14 @@ use crate::args::ApiArgs;
 use crate::client;
 use crate::exit::{Code, CommandError};
 use crate::links::ORDER_WAIT;
-use crate::node_config::{Raw, is_public_name};
 use crate::reply::into_reply;
 use crate::table::printable;
 use pontoon_net::discovery::is_label;
 use pontoon_net::external::ExternalServer;
 use pontoon_net::{clock, text};
 use pontoon_proto::admin as pb;
+use pontoon_schema::node_config::is_email;
+use pontoon_schema::node_config::{Raw, is_public_name};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -33,14 +34,6 @@ pub(super) struct Flags {
     /// Domain whose wildcard DNS record leads to the nodes. Each function gets a host below it, which links need
     #[arg(long, value_name = "DOMAIN")]
     function_domain: Option<String>,
-}
-
-/// Whether a text may be the contact of an ACME account.
-pub fn is_email(text: &str) -> bool {
-    let is_plain = |c: char| c.is_ascii_graphic() && !"@,?<>".contains(c);
-    text.split_once('@').is_some_and(|(user, domain)| {
-        !user.is_empty() && user.chars().all(is_plain) && is_public_name(domain)
-    })
 }
 
 impl Flags {

@@ -4,13 +4,13 @@
 use super::named_file::NamedFile;
 use super::usage;
 use crate::exit::CommandError;
-use crate::node_config::{Raw, Seed};
 use crate::reply::note;
 use pontoon_net::text;
 use pontoon_net::tls::make::Authority;
 use pontoon_net::tls::public::Certified;
 use pontoon_net::tls::renewal;
 use pontoon_proto::key;
+use pontoon_schema::node_config::{Raw, Seed};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

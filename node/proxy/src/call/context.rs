@@ -9,9 +9,7 @@ use super::models::cache::LookupCache;
 use super::origin::Origin;
 use super::rewrite::forwarded;
 use super::rewrite::headers::CookiePolicy;
-use crate::balance::Balance;
 use crate::proxies::Proxies;
-use crate::session::SessionService;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::log_limiter::LogLimiter;
 use futures::future::BoxFuture;
@@ -23,6 +21,7 @@ use pontoon_net::tls::Tls;
 use pontoon_proto::fault::Fault;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::Command;
+use pontoon_scheduler::{Balance, SessionService};
 use std::sync::Arc;
 
 /// The state that all calls of a node share.

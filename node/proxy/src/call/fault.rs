@@ -164,7 +164,7 @@ pub(super) fn within_bounds(trailers: HeaderMap) -> HeaderMap {
 /// over HTTP/2, "Responses").
 pub(crate) fn grpc_status(to: &mut HeaderMap, code: u8, message: &str) {
     to.insert("grpc-status", HeaderValue::from(u16::from(code)));
-    let message = percent_encoding::utf8_percent_encode(message, headers::ESCAPED).to_string();
+    let message = percent_encoding::utf8_percent_encode(message, pontoon_auth::ESCAPED).to_string();
     if let Ok(message) = HeaderValue::try_from(message) {
         to.insert("grpc-message", message);
     }

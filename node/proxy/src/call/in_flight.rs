@@ -1,13 +1,13 @@
 //! A registry of the calls in flight at a node, so that an operator can find and end those of a key or user (O-END-1).
 //! The calls of a revoked key or a silent client are ended in the same way.
 
-use crate::tunnel::{Hold, TunnelState};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_auth::Caller;
 use pontoon_proto::id::{FunctionId, KeyId, RequestId, TenantId, WorkerId};
 use pontoon_proto::peer::{CallInFlight, EndCallsReply, EndCallsRequest};
 use pontoon_raft::catalog::Catalog;
+use pontoon_tunnel::{Hold, TunnelState};
 use slab::Slab;
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -60,9 +60,6 @@ pub(super) struct Registration<'a> {
 }
 
 impl InFlight {
-    /// The number of users that a drain reports.
-    pub const USERS_MAX: usize = 20;
-
     /// Registers a call of the connection with this number.
     pub(super) fn register(&self, connection: u64) -> Registration<'_> {
         let shard = &self.shards[connection as usize % SHARDS];
@@ -152,7 +149,10 @@ impl InFlight {
             let callers = shard.iter().filter_map(|(_, entry)| entry.caller.as_ref());
             users.extend(callers.map(Caller::user));
         }
-        users.into_iter().take(Self::USERS_MAX).collect()
+        users
+            .into_iter()
+            .take(pontoon_net::drain::USERS_MAX)
+            .collect()
     }
 
     /// Ends the calls of a silent client's connection whose request ids are selected.

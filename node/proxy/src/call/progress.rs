@@ -9,15 +9,15 @@ use super::local::probe;
 use super::rewrite::{cors, headers};
 use super::stop::{CallError, Reason, Stop};
 use super::wasted_calls::WastedCalls;
-use crate::outcome::Ending;
-use crate::session::SessionService;
 use crate::telemetry::access_log::AccessLog;
 use http::header::{CACHE_CONTROL, HeaderValue, ORIGIN};
 use pontoon_auth::Caller;
+use pontoon_health::Ending;
 use pontoon_net::random;
 use pontoon_proto::fault::{Blame, Fault};
 use pontoon_proto::head::{Dialect, REASON, Wanted};
 use pontoon_proto::id::{RequestId, VersionId};
+use pontoon_scheduler::SessionService;
 
 pub(super) struct Progress<'a> {
     pub(super) log: &'a mut AccessLog,

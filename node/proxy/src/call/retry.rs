@@ -1,7 +1,7 @@
 //! Decides whether a failed attempt of a call is retried. No call runs twice, unless its version has `--retry` (C-ANY-8). Pure;
 //! [`super::forward`] carries the decision out.
 
-use crate::relay::AttemptId;
+use pontoon_peer::relay::AttemptId;
 use pontoon_proto::fault::Fault;
 
 /// The maximum number of attempts of a call in a session.

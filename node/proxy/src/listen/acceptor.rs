@@ -3,10 +3,10 @@
 
 use super::protocol::{DETECT_MAX, Protocol};
 use crate::call::Origin;
-use crate::io::prefixed::{ByteStream, Prefixed};
 use crate::proxies::Proxies;
 use crate::telemetry::close::CloseReason;
 use bytes::BytesMut;
+use pontoon_net::io::prefixed::{ByteStream, Prefixed};
 use pontoon_net::log::RepeatFilter;
 use pontoon_net::socket::{self, TcpStream, TcpTimeouts};
 use pontoon_net::tls::frontend::FrontendTls;

@@ -2,9 +2,9 @@
 
 use super::h1_state::Event;
 use super::h1_stream::Signals;
-use crate::io::pipe::{Aborted, Reader};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
+use pontoon_net::io::pipe::{Aborted, Reader};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};

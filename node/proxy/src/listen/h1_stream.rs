@@ -4,10 +4,10 @@
 use super::acceptor::ClientStream;
 use super::h1_state::{Event, Input, State};
 use crate::call::exchange::interim::Interim;
-use crate::io::linger::Linger;
-use crate::io::prefixed::Prefixed;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use pontoon_net::io::linger::Linger;
+use pontoon_net::io::prefixed::Prefixed;
 use pontoon_net::platform::PeerState;
 use pontoon_net::socket::PeerMonitor;
 use std::io;

@@ -55,7 +55,7 @@ pub(super) fn injected<IO>(io: IO, frames: Bytes) -> Injected<IO> {
 }
 
 /// hyper hides the socket of an upgraded connection, which thus keeps the TCP timeouts of HTTP/1.1.
-impl<IO: crate::io::prefixed::ByteStream> super::acceptor::ClientStream for Injected<IO> {
+impl<IO: pontoon_net::io::prefixed::ByteStream> super::acceptor::ClientStream for Injected<IO> {
     fn socket(&self) -> Option<&pontoon_net::socket::TcpStream> {
         None
     }

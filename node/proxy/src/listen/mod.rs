@@ -2,7 +2,7 @@
 //!
 //! [`acceptor`] prepares each connection: the PROXY header and TLS if configured, then the HTTP version by ALPN or by
 //! the first bytes. [`h2`] and [`h1`] serve it, and [`h2c`] upgrades from HTTP/1.1 to HTTP/2. Both use a lingering
-//! close ([`crate::io::linger`]). [`guard`] detects HTTP/2 frame floods, [`pings`] and [`websocket`] detect silent clients,
+//! close ([`pontoon_net::io::linger`]). [`guard`] detects HTTP/2 frame floods, [`pings`] and [`websocket`] detect silent clients,
 //! and [`throttle`] slows down connections that send many unauthenticated calls. [`goaway`] times the move of a client to another region.
 
 mod acceptor;
@@ -23,9 +23,7 @@ mod throttle;
 mod websocket;
 
 use crate::call::{Connection, Context};
-use crate::io::accept_queue::AcceptQueue;
 use crate::proxies::Proxies;
-use crate::session::{SessionHandle, SessionService, Sessions};
 use crate::telemetry::close::CloseReason;
 use acceptor::{Accepted, Acceptor};
 use futures::FutureExt as _;
@@ -35,10 +33,12 @@ use pontoon_net::cores::Cores;
 use pontoon_net::descriptors;
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::host::Local;
+use pontoon_net::io::accept_queue::AcceptQueue;
 use pontoon_net::on_wake::OnWake;
 use pontoon_net::socket::{TcpListener, TcpStream};
 use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_net::traces;
+use pontoon_scheduler::{SessionHandle, SessionService, Sessions};
 use protocol::Protocol;
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -5,8 +5,8 @@
 use super::h1_stream::Signals;
 use super::presence::{self, CHECK_INTERVAL, Presence};
 use crate::call::{Connection, Context};
-use crate::session::SessionService;
 use pontoon_net::drain::{Draining, Stage};
+use pontoon_scheduler::SessionService;
 use std::sync::Arc;
 use tokio::time::sleep;
 

@@ -2,8 +2,8 @@
 //! each series.
 
 use super::close::CloseReason;
-use super::traffic::Traffic;
 use pontoon_auth::KeyUses;
+use pontoon_health::Traffic;
 
 use pontoon_net::metrics::{Counter, Gauge, Histogram, PREFIX, header, sample};
 use pontoon_proto::fault::Fault;

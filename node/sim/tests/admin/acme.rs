@@ -3,11 +3,11 @@
 //! Simulated nodes have no TLS port, so these tests start the ACME tasks themselves, on the catalog of a running node.
 
 use crate::admin::support::{assert_contains, single_node};
-use pontoon::acme::{self, Settings};
+use pontoon_acme::Settings;
 use pontoon_net::clock;
 use pontoon_net::tls::frontend::{FrontendFiles, FrontendTls};
 use pontoon_net::tls::make::{self, Authority, Pair, Validity};
-use pontoon_proxy::peer::{LocalNode, Peers};
+use pontoon_peer::{LocalNode, Peers};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::acme::{Issued, Private, Step};
 use pontoon_raft::catalog::command::{Command, Reply};
@@ -76,8 +76,9 @@ async fn start_acme(node: &Node, front: FrontendTls, settings: Arc<Settings>) {
         name: node.name.clone(),
         at: groups.at(),
     };
-    let start =
-        async move { acme::start(&group, &Peers::new(local, None), &front, Some(settings)) };
+    let start = async move {
+        pontoon_acme::start(&group, &Peers::new(local, None), &front, Some(settings))
+    };
     node.process().spawn(start).await.expect("no panic");
 }
 

@@ -1,5 +1,5 @@
 //! Tests of declarative configuration: `pontoon apply` loads a file of tenants, functions and keys into a cluster, and
-//! `pontoon catalog show` lists them. `node/src/admin/apply/tests.rs` tests the file format.
+//! `pontoon catalog show` lists them. `node/admin/src/apply/tests.rs` tests the file format.
 
 use crate::calls::support::{Fixture, ONE_NODE, text};
 use pontoon_ctl::exit::{Code, CommandError};

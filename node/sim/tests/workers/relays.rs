@@ -10,11 +10,11 @@ use crate::workers::fixture::{
 use crate::workers::load_balancer::LoadBalancer;
 use futures::StreamExt as _;
 use futures::future::join_all;
+use pontoon_peer::{LocalNode, PeerAddress, Peers};
 use pontoon_proto::cluster::{self, JoinTokens};
 use pontoon_proto::id::{NodeBoot, NodeId, RequestId};
 use pontoon_proto::peer::{RelayOpen, relay_frame::Frame};
 use pontoon_proto::ticket::Ticket;
-use pontoon_proxy::peer::{LocalNode, PeerAddress, Peers};
 use pontoon_sim::{
     Cluster, Connection, ECHO, Function, Node, Response, Sidecar, Sim, Worker, millis, run, secs,
 };

@@ -1,8 +1,8 @@
 //! Changes the addresses in the text of a node's configuration, and keeps its comments and other settings. Pure.
 
 use crate::init::config::public_listener;
-use crate::node_config::{Raw, host_of};
 use pontoon_net::discovery::is_label;
+use pontoon_schema::node_config::{Raw, host_of};
 use std::net::{IpAddr, SocketAddr};
 use toml_edit::{DocumentMut, Item, TableLike, Value};
 

@@ -12,13 +12,13 @@ use super::{machine, next_steps, usage};
 use crate::args::ApiArgs;
 use crate::client;
 use crate::exit::{Code, CommandError};
-use crate::node_config::Raw;
 use crate::reply::{CommandResult, into_reply, note};
 use crate::table::printable;
 use crate::target::Target;
 use edit::Change;
 use pontoon_net::text;
 use pontoon_proto::admin as pb;
+use pontoon_schema::node_config::Raw;
 use semver::Version;
 use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
@@ -37,10 +37,9 @@ pub(super) async fn run(options: &Options, directory: &Path, public_ip: IpAddr) 
     let api = Target::local(&path).api();
     let is_advertised = check_running(&api, public_ip).await?;
     let dns = &source.config().dns_service;
-    let dns_port = dns
-        .listen
-        .map(|listen| listen.port())
-        .or(options.serve_dns.then_some(machine::DNS_PORT));
+    let dns_port = dns.listen.map(|listen| listen.port()).or(options
+        .serve_dns
+        .then_some(pontoon_schema::node_config::DNS_PORT));
     let address = |port| {
         machine::dns_address(dns, public_ip, dns.listen.map(|listen| listen.ip()))
             .map(|ip| SocketAddr::new(ip, port))

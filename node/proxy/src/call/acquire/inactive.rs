@@ -5,10 +5,10 @@ use super::request;
 use crate::call::Call;
 use crate::call::connection::Pinned;
 use crate::call::select::admit::CallSettings;
-use crate::session::{Relation, SessionService};
 use pontoon_auth::Caller;
 use pontoon_proto::head::Wanted;
 use pontoon_proto::id::RequestId;
+use pontoon_scheduler::{Relation, SessionService};
 
 /// The terms of the inactive version on which the call's session runs, if any.
 pub(in crate::call) fn terms_of_session<J: SessionService>(

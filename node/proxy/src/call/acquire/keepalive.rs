@@ -2,11 +2,11 @@
 
 use super::locate::Lookup;
 use crate::call::stop::CallError;
-use crate::session::SessionService;
 use http::{HeaderMap, Method, request};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{Head, KEEPALIVE, Wanted};
 use pontoon_proto::id::RequestId;
+use pontoon_scheduler::SessionService;
 use std::time::Duration;
 
 /// The purpose of a keepalive.

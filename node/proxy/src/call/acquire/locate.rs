@@ -13,17 +13,12 @@
 //! none                      a new session; concurrent calls with one key share the open
 //! ```
 
-use crate::admission::CallRequest;
-use crate::balance::Assignment;
 use crate::call::connection::pin::Key;
 use crate::call::connection::{Connection, Failed, Joining, Pinned, SessionHold};
 use crate::call::context::Context;
 use crate::call::in_flight::Registration;
 use crate::call::select::admit;
 use crate::call::stop::{CallError, Reason};
-use crate::session::{Relation, SessionHandle, SessionService, SpeculativeStream};
-use crate::tunnel::{CallKind, WorkerStream};
-use crate::upstream::Purpose;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
 use http::Method;
@@ -33,6 +28,10 @@ use pontoon_proto::head::{Head, Wanted};
 use pontoon_proto::id::{RequestId, VersionId};
 use pontoon_raft::catalog::command::Pin;
 use pontoon_raft::directory::command::EnvelopeKey;
+use pontoon_scheduler::{
+    Assignment, CallRequest, Relation, SessionHandle, SessionService, SpeculativeStream,
+};
+use pontoon_tunnel::{CallKind, Purpose, WorkerStream};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;

@@ -22,18 +22,15 @@ use super::select::admit::CallSettings;
 use super::select::interface;
 use super::select::selection::Selection;
 use super::stop::{CallError, Reason, Stop};
-use crate::admission::{CallRequest, Eligible};
-use crate::session::SessionHandle;
-use crate::session::SessionService;
 use crate::telemetry::access_log::AccessLog;
-use crate::timeouts;
-use crate::tunnel::CallKind;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Response};
 use keepalive::Keepalive;
 use locate::{Backend, Located, Lookup};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{KEEPALIVE, NO_QUORUM, SESSION_SHARED, Wanted};
+use pontoon_scheduler::{CallRequest, Eligible, SessionHandle, SessionService};
+use pontoon_tunnel::{CallKind, timeouts};
 use tokio::time::Instant;
 
 /// A call's claim on a worker.

@@ -2,9 +2,9 @@
 
 use super::locate::{ATTEMPTS, Located, Lookup};
 use crate::call::stop::{CallError, Reason};
-use crate::session::SessionService;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::RequestId;
+use pontoon_scheduler::SessionService;
 
 const NAME_TAKEN: &str = "another user has a session with this name; a version with --shared lets users share it, and one with --private \
                           gives each user their own";

@@ -2,18 +2,17 @@
 
 use super::locate::Lookup;
 use super::wanted;
-use crate::admission::{CallRequest, Eligible, WaitLimits};
 use crate::call::Call;
 use crate::call::connection::pin::Key;
 use crate::call::rewrite::{forwarded, request_head};
 use crate::call::select::admit::{self, CallSettings};
 use crate::call::select::browser;
-use crate::session::SessionService;
-use crate::tunnel::CallKind;
 use http::header::ORIGIN;
 use pontoon_auth::Caller;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{Dialect, Head, Wanted};
+use pontoon_scheduler::{CallRequest, Eligible, SessionService, WaitLimits};
+use pontoon_tunnel::CallKind;
 use tokio::time::Instant;
 
 /// Validates the rest of the request, so that no session is opened for an invalid one, and finds out which session it asks for.

@@ -5,19 +5,17 @@
 //! session.
 
 use super::locate::{Backend, Located, Lookup};
-use crate::admission::{CallRequest, route};
-use crate::balance::{Conversation, LaterTurn, Preference};
 use crate::call::Call;
 use crate::call::body::Body;
 use crate::call::connection::Pinned;
 use crate::call::select::chosen;
-use crate::session::SessionService;
 use aws_lc_rs::digest::{SHA256, digest};
 use http::header::{HeaderMap, HeaderValue};
 use pontoon_net::random;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{SESSION_OPTIONAL, Wanted};
 use pontoon_proto::id::{RequestId, VersionId, WorkerId};
+use pontoon_scheduler::{CallRequest, Conversation, LaterTurn, Preference, SessionService};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -41,7 +39,7 @@ impl<J: SessionService> Lookup<'_, J> {
             || self.caller.granted_session().is_some()
             || !matches!(self.connection.pinned(&self.key), Pinned::No);
         let random = u64::from_le_bytes(random::bytes());
-        let drawn = route::draw(&catalog, self.key.function, versions, random);
+        let drawn = pontoon_scheduler::draw(&catalog, self.key.function, versions, random);
         let is_stateless =
             !has_session && drawn.as_ref().is_none_or(|one| catalog.stateless(one.id));
         *versions = match drawn.filter(|_| is_stateless) {
@@ -85,7 +83,7 @@ pub(super) async fn assign_or_queue<J: SessionService>(
     body: &Body,
 ) -> Result<Located<J::Handle>, Fault> {
     let brief = CallRequest {
-        deadline: request.began + crate::timeouts::FIRST_TUNNEL,
+        deadline: request.began + pontoon_tunnel::timeouts::FIRST_TUNNEL,
         ..request.clone()
     };
     match assign(call, &brief, body).await {

@@ -5,7 +5,6 @@
 //! which all concurrent callers share (H-7).
 
 use crate::call::context::Context;
-use crate::session::SessionService;
 use pontoon_auth::Authority;
 use pontoon_auth::Unverified;
 use pontoon_auth::{Caller, KeyValidation};
@@ -17,6 +16,7 @@ use pontoon_proto::id::TenantId;
 use pontoon_proto::key::{self, MalformedKey};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{TrustRules, TrustedParty};
+use pontoon_scheduler::SessionService;
 use std::sync::Arc;
 
 /// Returns the caller that a call's credential identifies.

@@ -4,7 +4,6 @@
 use super::credential::by_session_token;
 use crate::call::Call;
 use crate::call::select::{browser, host};
-use crate::session::SessionService;
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use pontoon_auth::Caller;
@@ -12,6 +11,7 @@ use pontoon_auth::Rejected;
 use pontoon_proto::cookies;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::FunctionId;
+use pontoon_scheduler::SessionService;
 
 /// The function whose id is in the host.
 fn function_of_host<J: SessionService>(call: &Call<'_, J>) -> Option<FunctionId> {

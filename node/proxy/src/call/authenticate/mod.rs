@@ -3,18 +3,19 @@
 mod credential;
 pub(super) mod link;
 
+use super::Call;
 use super::cached_auth::CachedAuth;
 use super::progress::Progress;
 use super::rewrite::request_head::CredentialSource;
 use super::stop::{CallError, Reason, Stop};
-use super::{Call, is_unambiguous_subject};
-use crate::session::SessionService;
 use pontoon_auth::Caller;
 use pontoon_auth::Rejected;
+use pontoon_auth::is_unambiguous_subject;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Head;
 use pontoon_proto::key;
+use pontoon_scheduler::SessionService;
 use std::sync::Arc;
 
 /// An authenticated caller.

@@ -7,7 +7,6 @@ pub(super) mod buffer_budget;
 use super::Call;
 use super::exchange::Exchange;
 use super::stop::Stop;
-use crate::session::SessionService;
 use buffer::Limits;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use http::{Method, request};
@@ -16,6 +15,7 @@ use pontoon_llm::Subject;
 use pontoon_llm::{Fields, Reading};
 use pontoon_net::tasks;
 use pontoon_proto::fault::Fault;
+use pontoon_scheduler::SessionService;
 use std::sync::Arc;
 
 /// The maximum size of a body that is routed by its content.

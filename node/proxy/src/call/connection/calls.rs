@@ -1,9 +1,9 @@
 //! Counts a connection's open calls, and reports when it is idle.
 
 use super::Connection;
-use crate::session::SessionHandle;
 use pontoon_net::clock;
 use pontoon_net::metrics::GaugeGuard;
+use pontoon_scheduler::SessionHandle;
 use std::sync::Arc;
 use tokio::time::Instant;
 

@@ -2,11 +2,10 @@
 
 use super::Connection;
 use super::pin::{self, Pin, Pins};
-use crate::admission::CallRequest;
-use crate::session::SessionHandle;
 use futures::future::{BoxFuture, FutureExt as _, Shared, WeakShared};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::RequestId;
+use pontoon_scheduler::{CallRequest, SessionHandle};
 use std::sync::Arc;
 use std::time::Duration;
 

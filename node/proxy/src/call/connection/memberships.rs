@@ -3,12 +3,11 @@
 use super::joining::WeakJoining;
 use super::pin::{self, Pins};
 use super::{Connection, Membership, State};
-use crate::admission::CallRequest;
-use crate::session::SessionHandle;
 use crate::telemetry::close::CloseReason;
 use pontoon_auth::SessionScope;
 use pontoon_net::clock;
 use pontoon_proto::id::RequestId;
+use pontoon_scheduler::{CallRequest, SessionHandle};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;

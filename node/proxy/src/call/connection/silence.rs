@@ -9,16 +9,14 @@
 //! ```
 
 use super::{Connection, Membership};
-use crate::admission::CallRequest;
 use crate::call::context::Context;
 use crate::call::gates::ClosedGate;
-use crate::session::{SessionHandle, SessionService};
-use crate::tunnel::Hold;
-use crate::upstream::Purpose;
 use pontoon_net::clock;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::RequestId;
+use pontoon_scheduler::{CallRequest, SessionHandle, SessionService};
+use pontoon_tunnel::{Hold, Purpose};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;

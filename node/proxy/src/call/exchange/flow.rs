@@ -15,10 +15,10 @@ use super::stream_error::StreamError;
 use crate::call::gates::Gate;
 use crate::call::rewrite::headers::{self, SESSION};
 use crate::call::rewrite::request_head;
-use crate::health::OutputFilter;
-use crate::io::streams::Share;
+use pontoon_health::OutputFilter;
 use pontoon_llm::TokenReader;
 use pontoon_net::host::Local;
+use pontoon_net::io::streams::Share;
 
 use bytes::Bytes;
 use h2::Reason;

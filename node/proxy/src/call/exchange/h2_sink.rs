@@ -1,11 +1,11 @@
 //! The sending half of an HTTP/2 stream, as a [`Sink`](super::body::Sink).
 
-use crate::tunnel::Credit;
 use bytes::Bytes;
 use h2::{Reason, SendStream};
 use http::HeaderMap;
 use pontoon_net::http2::FRAME_MAX;
 use pontoon_net::unwritten::Unwritten;
+use pontoon_tunnel::Credit;
 use std::task::{Context, Poll, ready};
 
 /// The number of body bytes that may be sent together with a request's headers. Enough for a typical unary message.
@@ -143,9 +143,9 @@ pub(crate) enum Next {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tunnel::StreamPermit;
     use futures::FutureExt as _;
     use http::Request;
+    use pontoon_tunnel::StreamPermit;
     use std::task::Waker;
     use tokio::io::AsyncReadExt as _;
 

@@ -2,10 +2,9 @@
 
 use super::flow::Flow;
 use super::{End, Exchange};
-use crate::health::{OutputFilter, Watch, Watched};
-use crate::outcome::{Facts, Outcome};
-use crate::tunnel::WorkerStream;
+use pontoon_health::{Facts, Outcome, OutputFilter, Watch, Watched};
 use pontoon_llm::ErrorEvent;
+use pontoon_tunnel::WorkerStream;
 
 use http::{Response, StatusCode};
 use std::sync::Arc;

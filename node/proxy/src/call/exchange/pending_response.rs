@@ -3,8 +3,6 @@
 use super::body::Source;
 use super::stream_error::StreamError;
 use crate::call::rewrite::request_head;
-use crate::io::pipe::{self, Reader};
-use crate::tunnel::{Lease, StreamPermit, WorkerStream};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::channel::mpsc;
@@ -13,6 +11,9 @@ use h2::client::ResponseFuture;
 use http::{Request, Response, StatusCode};
 use hyper::ext::on_informational;
 use parking_lot::Mutex;
+use pontoon_net::io::pipe;
+use pontoon_net::io::pipe::Reader;
+use pontoon_tunnel::{Lease, StreamPermit, WorkerStream};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 

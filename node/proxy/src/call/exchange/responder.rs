@@ -3,7 +3,6 @@
 use super::body::{self, Sink, Source};
 use super::h2_sink::H2Sink;
 use super::interim::Interim;
-use crate::io::pipe::{self, Reader};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use h2::Reason;
@@ -11,6 +10,8 @@ use h2::server::SendResponse;
 use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, Version};
 use hyper::upgrade::OnUpgrade;
+use pontoon_net::io::pipe;
+use pontoon_net::io::pipe::Reader;
 use pontoon_proto::head::KEEP_ALIVE;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};

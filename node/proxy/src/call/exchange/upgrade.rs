@@ -7,14 +7,14 @@ use super::flow::Flow;
 use super::pending_response::PendingResponse;
 use super::{End, Exchange, HeadersOutcome};
 use crate::call::rewrite::headers;
-use crate::io::pipe;
-use crate::tunnel::Lease;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::header::{CONNECTION, CONTENT_LENGTH, HeaderName, HeaderValue, UPGRADE};
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version, request};
+use pontoon_net::io::pipe;
 use pontoon_proto::fault::Fault;
+use pontoon_tunnel::Lease;
 use std::future::poll_fn;
 
 /// The headers of a WebSocket handshake.
@@ -186,7 +186,7 @@ impl Exchange {
             return End::Failed { again: false };
         }
         if let Some(mut watch) = self.watch.take() {
-            watch.end(crate::outcome::Outcome::Succeeded);
+            watch.end(pontoon_health::Outcome::Succeeded);
         }
         if upgrade.is_websocket() {
             headers::select_protocol(offered, head.headers_mut());

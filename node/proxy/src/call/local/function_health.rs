@@ -8,9 +8,9 @@ use crate::call::body::Body;
 use crate::call::progress::Progress;
 use crate::call::select::{self, Selected, admit};
 use crate::call::stop::Stop;
-use crate::session::SessionService;
-use crate::tunnel::CallKind;
 use pontoon_net::clock;
+use pontoon_scheduler::SessionService;
+use pontoon_tunnel::CallKind;
 
 /// Succeeds if a worker responds to the check. Other credentials get the health of the node.
 pub(in crate::call) async fn check<J: SessionService>(

@@ -2,7 +2,6 @@
 
 use super::text;
 use crate::call::Context;
-use crate::session::SessionService;
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, HeaderValue};
@@ -12,6 +11,7 @@ use pontoon_net::{clock, tasks};
 use pontoon_proto::key;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::KeyKind;
+use pontoon_scheduler::SessionService;
 use std::collections::BTreeMap;
 use std::env::consts::{ARCH, OS};
 use std::fs::File;

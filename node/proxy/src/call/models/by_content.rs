@@ -11,7 +11,6 @@ use crate::call::body::{self, Body};
 use crate::call::select::admit;
 use crate::call::select::function::only_openai;
 use crate::call::stop::{CallError, Stop};
-use crate::session::SessionService;
 use http::Method;
 use percent_encoding::percent_decode_str;
 use pontoon_auth::Caller;
@@ -20,6 +19,7 @@ use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::FunctionId;
 use pontoon_raft::catalog::command::Function;
+use pontoon_scheduler::SessionService;
 use std::convert::Infallible;
 
 const COMPRESSED: &str = "the body is compressed, so its model can't be read; send it uncompressed, or name the function in the \

@@ -6,19 +6,18 @@
 use super::EligibleWorkers;
 use super::lookup::{Candidate, ModelSearch, WorkerLookup, holder_of};
 use super::plan::Change;
-use crate::admission::{CallRequest, Eligible};
 use crate::call::exchange::joined::Failure;
 use crate::call::exchange::pending_response;
 use crate::call::local;
 use crate::call::stop::Stop;
-use crate::session::SessionService;
-use crate::timeouts;
 use bytes::Bytes;
 use futures::future::join_all;
 use http::StatusCode;
 use http::header::{ACCEPT_ENCODING, CONTENT_LENGTH};
 use pontoon_llm::ModelChange;
 use pontoon_proto::fault::Fault;
+use pontoon_scheduler::{CallRequest, Eligible, SessionService};
+use pontoon_tunnel::timeouts;
 
 use std::future::poll_fn;
 

@@ -2,8 +2,6 @@
 //! (C-MOD-6, C-MOD-7).
 
 use super::cache::Holder;
-use crate::admission::{CallRequest, Eligible};
-use crate::balance::rank::score;
 use crate::call::Call;
 use crate::call::acquire::request;
 use crate::call::authenticate::Identity;
@@ -12,8 +10,6 @@ use crate::call::rewrite::identity_headers::IdentityValues;
 use crate::call::rewrite::request_head::{self, CallInfo};
 use crate::call::rewrite::worker_host::WorkerHost;
 use crate::call::select::admit::CallSettings;
-use crate::session::SessionService;
-use crate::tunnel::{CallKind, WorkerStream};
 use futures::FutureExt as _;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use http::header::{ACCEPT, HeaderName, HeaderValue};
@@ -22,6 +18,8 @@ use pontoon_net::{clock, known_servers, random};
 use pontoon_proto::MODEL_LIST_BYTES_MAX;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RequestId, VersionId, WorkerId};
+use pontoon_scheduler::{CallRequest, Eligible, SessionService, score};
+use pontoon_tunnel::{CallKind, WorkerStream};
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

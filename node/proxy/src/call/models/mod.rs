@@ -20,8 +20,6 @@ use super::select::admit::CallSettings;
 use super::select::selection::Selection;
 use super::stop::{CallError, Stop};
 use super::{Call, local};
-use crate::admission::Eligible;
-use crate::session::SessionService;
 use cache::{Holder, Pull};
 use http::StatusCode;
 use lookup::{Candidate, WorkerLookup, holder_of};
@@ -33,6 +31,7 @@ use pontoon_proto::head::Dialect;
 use pontoon_proto::id::WorkerId;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::Version;
+use pontoon_scheduler::{Eligible, SessionService};
 use std::convert::Infallible;
 use std::sync::Arc;
 

@@ -4,7 +4,6 @@ use super::forwarded;
 use super::headers::{hop_by_hop, items, name_session, put, value, with_hyphens};
 use super::identity_headers::{self, IdentityHeaders};
 use crate::call::Origin;
-use crate::tunnel::Overrides;
 use http::header::{
     AUTHORIZATION, CONNECTION, COOKIE, HOST, HeaderName, HeaderValue, SEC_WEBSOCKET_PROTOCOL, TE,
 };
@@ -18,6 +17,7 @@ use pontoon_proto::head::{
 };
 use pontoon_proto::id::RequestId;
 use pontoon_proto::protocols::Protocols;
+use pontoon_tunnel::Overrides;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;

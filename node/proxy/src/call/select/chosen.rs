@@ -3,13 +3,13 @@
 use super::admit::CallSettings;
 use crate::call::Call;
 use crate::call::stop::{CallError, Reason};
-use crate::session::SessionService;
 use http::HeaderMap;
 use pontoon_auth::Caller;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::WORKER;
 use pontoon_proto::id::WorkerId;
 use pontoon_raft::catalog::command::Version;
+use pontoon_scheduler::SessionService;
 use std::sync::Arc;
 
 /// The maximum number of candidates in the error for an ambiguous name.

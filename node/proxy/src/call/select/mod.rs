@@ -22,7 +22,6 @@ use super::cached_auth::{CachedAuth, Target};
 use super::models::{self, by_content};
 use super::progress::Progress;
 use super::stop::{CallError, Reason, Stop};
-use crate::session::SessionService;
 use admit::CallSettings;
 use allow::Scope;
 use function::Destination;
@@ -32,6 +31,7 @@ use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{Head, Wanted};
 use pontoon_proto::id::{FunctionId, VersionId};
 use pontoon_raft::catalog::Catalog;
+use pontoon_scheduler::SessionService;
 use selection::Selection;
 use std::sync::Arc;
 

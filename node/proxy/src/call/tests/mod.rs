@@ -18,6 +18,6 @@ fn state_of_a_call_is_small() {
     fn size<A, B, C, D, E, F>(_serve: impl Fn(A, B, C, D, E) -> Pin<Box<F>>) -> usize {
         size_of::<F>()
     }
-    let size = size(super::serve::<crate::session::Sessions>);
+    let size = size(super::serve::<pontoon_scheduler::Sessions>);
     assert!(size <= 6 << 10, "{size} bytes");
 }

@@ -2,16 +2,11 @@
 
 use super::super::context::{CatalogReplica, Context};
 use super::worker::{self, Seen};
-use crate::admission::CallRequest;
-use crate::balance::{Assignment, Balance};
 use crate::call::Limits;
 use crate::call::rewrite::headers::CookiePolicy;
 use crate::listen::{self, Listener};
 use crate::proxies::Proxies;
-use crate::session::{Relation, SessionHandle, SessionService, SpeculativeStream};
 use crate::telemetry::counters::Counters;
-use crate::tunnel::{CallKind, StreamPermit, WorkerStream};
-use crate::upstream::Purpose;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -34,6 +29,10 @@ use pontoon_raft::catalog::command::{
     VersionState,
 };
 use pontoon_raft::machine::{Clock, Machine as _};
+use pontoon_scheduler::{
+    Assignment, Balance, CallRequest, Relation, SessionHandle, SessionService, SpeculativeStream,
+};
+use pontoon_tunnel::{CallKind, Purpose, StreamPermit, WorkerStream};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
@@ -259,8 +258,8 @@ impl SessionService for Fake {
 
     async fn await_revival(&self, _: RequestId, _: tokio::time::Instant) {}
 
-    fn mobility(&self, _: RequestId) -> crate::session::Mobility {
-        crate::session::Mobility::Anywhere
+    fn mobility(&self, _: RequestId) -> pontoon_scheduler::Mobility {
+        pontoon_scheduler::Mobility::Anywhere
     }
 
     fn delays_stop(&self, _: RequestId) -> bool {

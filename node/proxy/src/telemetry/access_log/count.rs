@@ -1,13 +1,13 @@
 //! Adds a finished call to the node's counters, its function's traffic, and its user's daily usage.
 
 use super::{AccessLog, Summary};
-use crate::health::{Model, is_grpc_probe};
-use crate::outcome::{CallFailure, End, Ending, Outcome};
 use crate::telemetry::counters::Counters;
-use crate::telemetry::traffic::{Failure, Finished};
-use crate::telemetry::usage::{Group, Totals};
 use http::request;
 use pontoon_auth::Caller;
+use pontoon_health::{
+    CallFailure, End, Ending, Failure, Finished, Model, Outcome, UsageGroup as Group,
+    UsageTotals as Totals, is_grpc_probe,
+};
 use pontoon_llm::ErrorEvent;
 use pontoon_proto::head::{ABSORB, KEEPALIVE};
 

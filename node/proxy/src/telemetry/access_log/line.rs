@@ -1,10 +1,10 @@
 //! Writes the log line of a finished call.
 
 use super::{AccessLog, Summary};
-use crate::outcome::{End, Ending, Outcome};
 use crate::telemetry::counters::Counters;
 use crate::telemetry::log_limiter::LogLimiter;
 use pontoon_auth::Caller;
+use pontoon_health::{End, Ending, Outcome};
 use pontoon_net::log;
 use std::sync::Arc;
 

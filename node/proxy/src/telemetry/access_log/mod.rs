@@ -12,10 +12,9 @@ mod span;
 
 use super::counters::Counters;
 use super::log_limiter::LogLimiter;
-use crate::health::{Model, WorkerHealth};
-use crate::outcome::{End, Ending, Facts, Outcome};
 use http::{HeaderMap, request};
 use pontoon_auth::Caller;
+use pontoon_health::{End, Ending, Facts, Model, Outcome, WorkerHealth};
 use pontoon_llm::{Report, Tokens};
 use pontoon_net::clock;
 use pontoon_net::traces::{self, Span};

@@ -1,7 +1,7 @@
 //! Describes a finished call in its OpenTelemetry span.
 
 use super::AccessLog;
-use crate::outcome::{End, Ending, Facts, GRPC_SERVER_ERRORS};
+use pontoon_health::{End, Ending, Facts, GRPC_SERVER_ERRORS};
 use pontoon_llm::ErrorEvent;
 
 impl AccessLog {

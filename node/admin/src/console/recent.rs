@@ -1,0 +1,184 @@
+//! Gathers the web console's recent events: today's users, failed calls, the audit log, closed connections, and workers that have left.
+
+use super::failed_calls::{self, FailedCall};
+use pontoon_proto::admin as pb;
+use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId, WorkerId};
+use pontoon_proto::peer::{Closed, ClosesRequest};
+use pontoon_raft::catalog::Catalog;
+use serde::Serialize;
+use std::collections::BTreeSet;
+use tonic::Status;
+use uuid::Uuid;
+
+/// The number of entries of each list.
+const ROWS: u32 = 50;
+
+/// How long a worker that has left is shown, in milliseconds.
+const DEPARTED_FOR_MS: u64 = 3_600_000;
+
+/// The number of closed control streams that each node is asked for.
+const STREAMS_MAX: u32 = 1_000;
+
+#[derive(Serialize)]
+pub(super) struct RecentEvents {
+    /// The first rows of today's usage, and the number of all.
+    users: pb::UsageReply,
+    user_count: usize,
+    failed_calls: Vec<FailedCall>,
+    audit: Vec<pb::Audit>,
+    closes: Vec<pb::Close>,
+    departed: Vec<Departed>,
+    unheard: Vec<String>,
+}
+
+/// A worker that the directory no longer has, with the end of its last control stream.
+#[derive(Serialize)]
+struct Departed {
+    id: WorkerId,
+    name: String,
+    host: String,
+    function: String,
+    ago_ms: u64,
+    reason: String,
+}
+
+impl RecentEvents {
+    pub(super) async fn gather(admin: &crate::Context) -> Result<Self, Status> {
+        let request = pb::ListClosesRequest {
+            limit: ROWS,
+            ..Default::default()
+        };
+        let today = pb::GetUsageRequest {
+            by: vec!["user".to_owned()],
+            since_seconds: 0,
+        };
+        let (closes, departed, users, failed_calls) = tokio::join!(
+            admin.list_closes(&request),
+            departed(admin),
+            admin.usage(&today),
+            failed_calls::gather(admin)
+        );
+        let mut users = users?;
+        let user_count = users.rows.len();
+        users.rows.truncate(ROWS as usize);
+        let closes = closes?;
+        let catalog = admin.catalog();
+        let mut audit = admin
+            .list_audit(&pb::ListAuditRequest {
+                limit: ROWS,
+                ..Default::default()
+            })
+            .entries;
+        for entry in &mut audit {
+            entry.what = with_names(&entry.what, |id| name(&catalog, id));
+        }
+        Ok(Self {
+            users,
+            user_count,
+            failed_calls,
+            audit,
+            closes: closes.closes,
+            departed,
+            unheard: closes.unheard,
+        })
+    }
+}
+
+async fn departed(admin: &crate::Context) -> Vec<Departed> {
+    let request = ClosesRequest {
+        limit: STREAMS_MAX,
+        without_tunnels: true,
+        ..Default::default()
+    };
+    let replies = admin.closes_replies(&request).await;
+    let mut closed: Vec<Closed> = replies.flat_map(|reply| reply.closed).collect();
+    closed.retain(|one| one.request_id.is_empty() && one.ago_ms < DEPARTED_FOR_MS);
+    closed.sort_by_key(|one| one.ago_ms);
+    let catalog = admin.catalog();
+    let regions = admin.cluster.regions();
+    let mut seen = BTreeSet::new();
+    let row = |one: Closed| {
+        let id = WorkerId::from_slice(&one.worker).filter(|id| seen.insert(*id))?;
+        let function = FunctionId::from_slice(&one.function).and_then(|id| catalog.function(id));
+        regions
+            .iter()
+            .all(|(_, group)| group.state().worker(id).is_none())
+            .then(|| Departed {
+                id,
+                function: function
+                    .map(|function| function.name.clone())
+                    .unwrap_or_default(),
+                reason: reason(&one),
+                ago_ms: one.ago_ms,
+                name: one.name,
+                host: one.host,
+            })
+    };
+    closed
+        .into_iter()
+        .filter_map(row)
+        .take(ROWS as usize)
+        .collect()
+}
+
+fn reason(closed: &Closed) -> String {
+    match (&*closed.reason, &*closed.text) {
+        ("sidecar_stopped" | "sidecar_closed", _) => "its sidecar has stopped".to_owned(),
+        ("silent", _) => "its sidecar stopped responding".to_owned(),
+        ("broken", _) => "the connection to its sidecar broke".to_owned(),
+        (reason, "") => reason.replace('_', " "),
+        (_, text) => text.to_owned(),
+    }
+}
+
+/// The name of the tenant, function, version or key with this id.
+fn name(catalog: &Catalog, id: Uuid) -> Option<String> {
+    let function = |id| Some(catalog.function(id)?.name.clone());
+    let version = || {
+        let of = function(catalog.version(VersionId(id))?.function)?;
+        let own = catalog
+            .version_name(VersionId(id))
+            .map_or_else(|| id.to_string()[..8].to_owned(), str::to_owned);
+        Some(format!("{of}/{own}"))
+    };
+    let key =
+        || Some(catalog.key(KeyId(id))?.subject.clone()).filter(|subject| !subject.is_empty());
+    let tenant = catalog
+        .tenant(TenantId(id))
+        .map(|tenant| tenant.name.clone());
+    tenant
+        .or_else(|| function(FunctionId(id)))
+        .or_else(version)
+        .or_else(key)
+}
+
+/// Replaces the ids in a text by names. An id in parentheses follows its name, and is dropped.
+fn with_names(text: &str, name: impl Fn(Uuid) -> Option<String>) -> String {
+    let words = text.split(' ').filter_map(|word| {
+        let bare = word.trim_matches(|c: char| c.is_ascii_punctuation());
+        match Uuid::try_parse(bare) {
+            Ok(_) if word.starts_with('(') && word.ends_with(')') => None,
+            Ok(id) => {
+                Some(name(id).map_or_else(|| word.to_owned(), |name| word.replace(bare, &name)))
+            }
+            Err(_) => Some(word.to_owned()),
+        }
+    });
+    words.collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn o_con_1_ids_with_a_name_are_replaced() {
+        let [known, deleted] = [1, 2].map(Uuid::from_u128);
+        let text = format!("create function llm ({known}) of tenant {known}, not {deleted}");
+        let shown = with_names(&text, |id| (id == known).then(|| "acme".to_owned()));
+        assert_eq!(
+            shown,
+            format!("create function llm of tenant acme, not {deleted}")
+        );
+    }
+}

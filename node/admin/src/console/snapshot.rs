@@ -1,0 +1,476 @@
+//! Builds the web console's snapshot of the cluster: totals, and searchable, size-limited lists of functions, nodes, workers
+//! and sessions.
+
+use super::findings::{self, Finding};
+
+use crate::{FunctionStatus, State, StatusRows};
+use pontoon_findings::{ClusterView, Headline, Severity, is_ready};
+use pontoon_net::clock;
+use pontoon_proto::admin as pb;
+use pontoon_proto::id::{FunctionId, RequestId, VersionId, WorkerId};
+use pontoon_raft::catalog::Catalog;
+use pontoon_raft::catalog::command::KeyKind;
+use pontoon_raft::directory::{Directory, Session};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tonic::Status;
+use uuid::Uuid;
+
+/// Maximum number of rows per list. 100 workers and 100 sessions are 60 KB, which a viewer fetches every two seconds.
+const ROWS: usize = 100;
+
+/// A snapshot of the whole cluster, from this node's replicas. With 1,000 workers it takes a few milliseconds.
+pub(super) struct ClusterSnapshot {
+    unix_ms: u64,
+    seen: ClusterView,
+    problems: Vec<Finding>,
+    warnings: Vec<Finding>,
+    notes: Vec<Finding>,
+    regions: Vec<Region>,
+    missing: Option<&'static str>,
+    verdict: PageHeadline,
+    status: pb::StatusReply,
+    /// Those that need attention come first, then those with workers.
+    functions: Vec<FunctionRow>,
+}
+
+#[derive(Serialize)]
+struct PageHeadline {
+    #[serde(flatten)]
+    verdict: Headline,
+    /// Why the page's data may be out of date; empty if it is current.
+    stale: String,
+}
+
+#[derive(Serialize)]
+struct FunctionRow {
+    id: FunctionId,
+    name: String,
+    tenant: String,
+    /// `down`, `failing`, `busy`, `serving` or `no worker`.
+    state: &'static str,
+    #[serde(flatten)]
+    status: FunctionStatus,
+}
+
+/// The texts in the page's search fields.
+pub(super) struct Searches<'a> {
+    pub(super) functions: &'a str,
+    pub(super) workers: &'a str,
+    pub(super) sessions: &'a str,
+}
+
+/// A region's totals.
+#[derive(Serialize)]
+struct Region {
+    name: String,
+    survive: String,
+    /// The loss that its directory tolerates now: `a region`, `a node` or `nothing`.
+    tolerates: &'static str,
+    /// The round-trip time to the region's nearest node, in microseconds. 0 for this node's own region, and `None` if
+    /// no node there responds.
+    rtt_us: Option<u64>,
+    workers: usize,
+    workers_ready: usize,
+    slots: u64,
+    slots_used: u64,
+    sessions: usize,
+    waiting: u64,
+}
+
+/// The JSON response for the page.
+#[derive(Serialize)]
+pub(super) struct Page<'a> {
+    cluster: &'a str,
+    node: &'a str,
+    /// The version and commit of that node.
+    build: &'static str,
+    unix_ms: u64,
+    /// The first thing that a cluster needs before its first worker: tenant, function, version, worker.
+    missing: Option<&'a str>,
+    verdict: &'a PageHeadline,
+    url: &'a str,
+    certificate_expires_unix: u64,
+    services: Rows<&'a pb::Service>,
+    functions: Rows<&'a FunctionRow>,
+    problems: Rows<&'a Finding>,
+    warnings: Rows<&'a Finding>,
+    notes: Rows<&'a Finding>,
+    regions: &'a [Region],
+    nodes: Rows<&'a pb::Node>,
+    groups: Rows<&'a pb::Group>,
+    workers: Rows<WorkerRow<'a>>,
+    sessions: Rows<SessionRow>,
+}
+
+/// A part of a list.
+#[derive(Serialize)]
+struct Rows<T> {
+    /// The length of the whole list.
+    total: usize,
+    /// The number of search matches. `None` if they were not counted.
+    found: Option<usize>,
+    rows: Vec<T>,
+}
+
+impl<T> Rows<T> {
+    fn first(all: impl ExactSizeIterator<Item = T>, most: usize) -> Self {
+        Self {
+            total: all.len(),
+            found: None,
+            rows: all.take(most).collect(),
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct WorkerRow<'a> {
+    #[serde(flatten)]
+    worker: &'a pb::Worker,
+    function: String,
+}
+
+#[derive(Serialize)]
+struct SessionRow {
+    #[serde(flatten)]
+    session: pb::Session,
+    worker: String,
+    function: String,
+    tenant: String,
+}
+
+impl ClusterSnapshot {
+    /// Takes a snapshot.
+    pub(super) fn at(admin: &crate::Context) -> Result<ClusterSnapshot, Status> {
+        let catalog = admin.catalog();
+        let mut seen = admin.seen()?;
+        let all = seen.findings(None);
+        seen.nodes.retain(|node| node.standing != "removed");
+        // Workers that may need attention come first, then the fullest.
+        seen.workers.sort_by_key(|worker| {
+            let free = worker.slots.saturating_sub(worker.slots_used);
+            (
+                is_ready(worker) && worker.problem.is_empty(),
+                free,
+                worker.name.clone(),
+            )
+        });
+        let facts = admin.call_facts();
+        let local = &facts.catalog;
+        let statuses = facts.function_statuses();
+        let rows = facts.rows(local.functions().map(|one| one.id), &statuses);
+        Ok(ClusterSnapshot {
+            verdict: PageHeadline {
+                verdict: Headline::of(&all, seen.has_ready_worker()),
+                stale: stale(&seen),
+            },
+            functions: functions(local, &statuses, &rows),
+            status: admin.status_of(local, rows),
+            regions: regions(admin, &catalog, &seen),
+            missing: missing(admin, &catalog, &seen),
+            problems: findings::merge(&all, Severity::Problem),
+            warnings: findings::merge(&all, Severity::Warning),
+            notes: findings::merge(&all, Severity::Note),
+            unix_ms: clock::unix_ms(),
+            seen,
+        })
+    }
+
+    /// The page's data, filtered by `searches`.
+    pub(super) fn page(&self, admin: &crate::Context, searches: &Searches<'_>) -> Page<'_> {
+        let catalog = admin.catalog();
+        let directories: Vec<_> = admin.cluster.regions();
+        let directories: Vec<_> = directories.iter().map(|(_, group)| group.state()).collect();
+        Page {
+            cluster: &self.seen.cluster.id,
+            build: admin.build,
+            node: &self.seen.cluster.answered_by,
+            unix_ms: self.unix_ms,
+            missing: self.missing,
+            problems: Rows::first(self.problems.iter(), ROWS),
+            warnings: Rows::first(self.warnings.iter(), ROWS),
+            notes: Rows::first(self.notes.iter(), ROWS),
+            regions: &self.regions,
+            nodes: Rows::first(self.seen.nodes.iter(), ROWS),
+            groups: Rows::first(self.seen.groups.iter(), ROWS),
+            workers: self.workers(&catalog, searches.workers),
+            verdict: &self.verdict,
+            url: &self.status.url,
+            certificate_expires_unix: self.status.certificate_expires_unix,
+            services: Rows {
+                total: self.status.service_count as usize,
+                ..Rows::first(self.status.services.iter(), ROWS)
+            },
+            functions: self.functions(searches.functions),
+            sessions: self.sessions(&catalog, &directories, searches.sessions),
+        }
+    }
+
+    /// The functions that the page shows for a search.
+    pub(super) fn function_ids(&self, search: &str) -> Vec<FunctionId> {
+        self.functions(search)
+            .rows
+            .iter()
+            .map(|row| row.id)
+            .collect()
+    }
+
+    fn functions(&self, search: &str) -> Rows<&FunctionRow> {
+        let id = search.trim().parse().ok();
+        let search = search.trim().to_lowercase();
+        let fits = |row: &&FunctionRow| {
+            id == Some(row.id)
+                || [&*row.name, &row.tenant, row.state]
+                    .iter()
+                    .any(|text| text.to_lowercase().contains(&search))
+        };
+        let mut rows: Vec<&FunctionRow> = self.functions.iter().filter(fits).collect();
+        let found = Some(rows.len());
+        rows.truncate(ROWS);
+        Rows {
+            total: self.functions.len(),
+            found,
+            rows,
+        }
+    }
+
+    fn workers(&self, catalog: &Catalog, search: &str) -> Rows<WorkerRow<'_>> {
+        let search = search.trim().to_lowercase();
+        let function = |worker: &pb::Worker| function_name(catalog, &worker.version_id);
+        let fits = |worker: &&pb::Worker| {
+            let known = [
+                &worker.name,
+                &worker.host,
+                &worker.source_address,
+                &worker.id,
+                &worker.region,
+                &worker.state,
+            ];
+            search.is_empty()
+                || known
+                    .iter()
+                    .any(|text| text.to_lowercase().contains(&search))
+                || worker.version_id.starts_with(&search)
+                || worker.function_id == search
+                || function(worker).to_lowercase().contains(&search)
+        };
+        let found: Vec<&pb::Worker> = self.seen.workers.iter().filter(fits).collect();
+        let rows = found.iter().take(ROWS).map(|worker| WorkerRow {
+            worker,
+            function: function(worker),
+        });
+        Rows {
+            total: self.seen.workers.len(),
+            found: Some(found.len()),
+            rows: rows.collect(),
+        }
+    }
+
+    /// The sessions whose ids start with `search`, and those of workers that match it by name, id or function. Neither
+    /// scans all sessions.
+    fn sessions(
+        &self,
+        catalog: &Catalog,
+        directories: &[Arc<Directory>],
+        search: &str,
+    ) -> Rows<SessionRow> {
+        let search = search.trim().to_lowercase();
+        let names: BTreeMap<&str, &str> = self
+            .seen
+            .workers
+            .iter()
+            .map(|worker| (&*worker.id, &*worker.name))
+            .collect();
+        let fits = |worker: &&pb::Worker| {
+            worker.id.starts_with(&search)
+                || worker.function_id == search
+                || [&worker.name, &worker.function]
+                    .iter()
+                    .any(|name| name.to_lowercase().contains(&search))
+        };
+        let mut rows = Vec::new();
+        for directory in directories {
+            let row = |session: &Session| {
+                let view = crate::show_session(catalog, directory, session);
+                let tenant = catalog.tenant(session.tenant);
+                SessionRow {
+                    worker: names
+                        .get(&*view.worker_id)
+                        .copied()
+                        .unwrap_or_default()
+                        .into(),
+                    function: function_name(catalog, &view.version_id),
+                    tenant: tenant.map_or_else(String::new, |tenant| tenant.name.clone()),
+                    session: view,
+                }
+            };
+            let room = ROWS - rows.len();
+            rows.extend(by_id(directory, &search).take(room).map(row));
+            if !search.is_empty() {
+                let workers = self.seen.workers.iter().filter(fits);
+                let workers = workers.filter_map(|worker| worker.id.parse::<WorkerId>().ok());
+                let theirs = workers.flat_map(|worker| directory.sessions_of(worker));
+                rows.extend(theirs.take(ROWS - rows.len()).map(row));
+            }
+        }
+        let total = directories.iter().map(|one| one.sessions_len()).sum();
+        Rows {
+            total,
+            found: None,
+            rows,
+        }
+    }
+}
+
+/// A function has the worst state of its rows.
+fn functions(
+    catalog: &Catalog,
+    statuses: &BTreeMap<FunctionId, FunctionStatus>,
+    rows: &StatusRows<'_>,
+) -> Vec<FunctionRow> {
+    let rows = catalog.functions().map(|function| {
+        let status = statuses.get(&function.id).cloned().unwrap_or_default();
+        let own = rows
+            .range((function.id, "")..)
+            .take_while(|(key, _)| key.0 == function.id);
+        let rank = own
+            .map(|(_, row)| State::of(&row.status))
+            .min()
+            .unwrap_or(State::of(&status));
+        let tenant = catalog
+            .tenant(function.tenant)
+            .map(|tenant| tenant.name.clone())
+            .unwrap_or_default();
+        (
+            rank,
+            FunctionRow {
+                id: function.id,
+                name: function.name.clone(),
+                tenant,
+                state: rank.name(),
+                status,
+            },
+        )
+    });
+    let mut rows: Vec<_> = rows.collect();
+    rows.sort_by(|(rank, row), (other_rank, other)| {
+        (rank, &row.name).cmp(&(other_rank, &other.name))
+    });
+    rows.into_iter().map(|(_, row)| row).collect()
+}
+
+fn stale(seen: &ClusterView) -> String {
+    let regions = seen
+        .groups
+        .iter()
+        .filter(|group| group.number != 0 && !group.connected);
+    match Vec::from_iter(regions.map(|group| group.name.as_str()))
+        .join(", ")
+        .as_str()
+    {
+        "" => String::new(),
+        names => format!(
+            "This node has no quorum in {names}, so the workers, slots and sessions below may be out of date."
+        ),
+    }
+}
+
+/// The sessions whose ids start with `search`, ignoring hyphens. An empty search matches all.
+fn by_id<'a>(directory: &'a Directory, search: &str) -> impl Iterator<Item = &'a Session> {
+    let digits: String = search.chars().filter(|c| *c != '-').collect();
+    let is_id = digits.len() <= 32 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let least = u128::from_str_radix(&format!("{digits:0<32}"), 16);
+    let least = least.ok().filter(|_| is_id);
+    let before = least.and_then(|least| least.checked_sub(1));
+    let after = directory.sessions_after(before.map(|id| RequestId(Uuid::from_u128(id))));
+    let begins = move |session: &&Session| {
+        let id = session.id.0.as_simple().to_string();
+        is_id && id.starts_with(&digits)
+    };
+    after.take_while(begins)
+}
+
+fn function_name(catalog: &Catalog, version: &str) -> String {
+    let version = version.parse().ok();
+    let version = version.and_then(|version: VersionId| catalog.version(version));
+    let function = version.and_then(|version| catalog.function(version.function));
+    function.map_or_else(String::new, |function| function.name.clone())
+}
+
+fn missing(admin: &crate::Context, catalog: &Catalog, seen: &ClusterView) -> Option<&'static str> {
+    // A key's use is stored, so it outlasts a restart.
+    let has_used_key = || {
+        let mut keys = catalog
+            .keys()
+            .filter(|key| matches!(key.kind, KeyKind::Worker { .. }));
+        keys.any(|key| catalog.key_times(key.id).used > 0)
+    };
+    match () {
+        () if !seen.workers.is_empty() => None,
+        () if admin.activity.workers.losses.has_seen_worker() || has_used_key() => None,
+        () if catalog.tenants().next().is_none() => Some("tenant"),
+        () if catalog.functions().next().is_none() => Some("function"),
+        () if catalog.versions().next().is_none() => Some("version"),
+        () => Some("worker"),
+    }
+}
+
+fn regions(admin: &crate::Context, catalog: &Catalog, seen: &ClusterView) -> Vec<Region> {
+    let groups: BTreeMap<_, _> = admin.cluster.regions().into_iter().collect();
+    let living = seen.cluster.regions.iter().filter(|region| !region.gone);
+    let regions = living.map(|region| {
+        let nodes = seen.nodes.iter().filter(|node| node.region == region.name);
+        let reachable = nodes.filter(|node| node.reachable);
+        let workers: Vec<_> = seen
+            .workers
+            .iter()
+            .filter(|worker| worker.region == region.name)
+            .collect();
+        let number = catalog.region_by_name(&region.name).map(|one| one.number);
+        let directory = number.and_then(|number| groups.get(&number));
+        let directory = directory.map(|group| group.state());
+        let waiting = |directory: &Arc<Directory>| {
+            let versions = catalog.versions();
+            let waiting = versions.map(|version| u64::from(directory.queued(version.id)));
+            waiting.sum()
+        };
+        Region {
+            name: region.name.clone(),
+            survive: region.survive.clone(),
+            tolerates: tolerated_loss(seen, &region.name),
+            rtt_us: reachable.map(|node| node.rtt_us).min(),
+            workers: workers.len(),
+            workers_ready: workers.iter().filter(|one| is_ready(one)).count(),
+            slots: workers.iter().map(|one| u64::from(one.slots)).sum(),
+            slots_used: workers.iter().map(|one| u64::from(one.slots_used)).sum(),
+            sessions: directory.as_ref().map_or(0, |one| one.sessions_len()),
+            waiting: directory.as_ref().map_or(0, waiting),
+        }
+    });
+    regions.collect()
+}
+
+/// The largest loss after which the reachable voters of a region's directory are still a majority.
+fn tolerated_loss(seen: &ClusterView, region: &str) -> &'static str {
+    let Some(group) = seen
+        .groups
+        .iter()
+        .find(|group| group.name == region && group.number != 0)
+    else {
+        return "nothing";
+    };
+    let voters = || {
+        seen.nodes
+            .iter()
+            .filter(|node| node.reachable && group.voters.contains(&node.name))
+    };
+    let survives = |lost: &pb::Node| {
+        2 * voters().filter(|node| node.region != lost.region).count() > group.voters.len()
+    };
+    match group.failure_tolerance {
+        ..=0 => "nothing",
+        _ if voters().all(survives) => "a region",
+        _ => "a node",
+    }
+}

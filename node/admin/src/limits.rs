@@ -1,0 +1,91 @@
+//! Sets the session limits of tenants, and reports the usage of tenants and versions.
+
+use super::access::Caller;
+use super::version_settings::limit_change;
+
+use super::write::{Written, unknown};
+use super::{Context, view};
+use pontoon_health::Counted;
+use pontoon_proto::admin as pb;
+use pontoon_proto::id::{TenantId, VersionId};
+use pontoon_raft::catalog::Catalog;
+use pontoon_raft::catalog::command::{Command, Limited, Tenant, Version};
+use tonic::{Response, Status};
+
+impl Context {
+    pub(super) async fn set_tenant_limit(
+        &self,
+        caller: Caller,
+        request: pb::SetTenantLimitRequest,
+    ) -> Result<Response<pb::Tenant>, Status> {
+        let id = self.tenant_named(&request.tenant)?;
+        let command = Command::SetLimit {
+            of: Limited::Tenant(id),
+            change: limit_change(request.change.unwrap_or_default())?,
+            actor: caller.actor.clone(),
+        };
+        let written = self
+            .write_or_check(&caller, command, &id.to_string(), request.dry_run)
+            .await?;
+        self.tenant_written(written, id)
+    }
+
+    /// A tenant by its id or name. The id wins, because a name may equal another tenant's id.
+    pub(super) fn tenant_named(&self, name: &str) -> Result<TenantId, Status> {
+        let catalog = self.catalog();
+        let by_id = name.parse().ok().and_then(|id| catalog.tenant(id));
+        let known = by_id.or_else(|| catalog.tenant_by_name(name));
+        known
+            .map(|tenant| tenant.id)
+            .ok_or_else(|| unknown("tenant", &format!("{name:?}")))
+    }
+
+    /// The response to a change of this tenant.
+    pub(super) fn tenant_written(
+        &self,
+        written: Written,
+        id: TenantId,
+    ) -> Result<Response<pb::Tenant>, Status> {
+        let catalog = self.catalog();
+        let tenant = catalog.tenant(id);
+        let tenant = tenant.ok_or_else(|| unknown("tenant", &id.to_string()))?;
+        Ok(written.with(self.show_tenant(&catalog, tenant)))
+    }
+
+    /// The response to a change of this version.
+    pub(super) fn version_written(
+        &self,
+        written: Written,
+        id: VersionId,
+    ) -> Result<Response<pb::Version>, Status> {
+        let catalog = self.catalog();
+        let version = catalog.version(id);
+        let version = version.ok_or_else(|| unknown("version", &id.to_string()))?;
+        Ok(written.with(self.show_version(&catalog, version)))
+    }
+
+    /// A tenant with its limit, and its usage in all regions.
+    pub(super) fn show_tenant(&self, catalog: &Catalog, tenant: &Tenant) -> pb::Tenant {
+        let sessions_now = self.count(Limited::Tenant(tenant.id));
+        view::tenant(catalog, tenant, sessions_now)
+    }
+
+    /// A version with its limit, and its usage in all regions.
+    pub(super) fn show_version(&self, catalog: &Catalog, version: &Version) -> pb::Version {
+        let of = Limited::Version(version.id);
+        let sessions_now = self.count(of);
+        view::version(catalog, version, sessions_now, self.waiting(version.id))
+    }
+
+    /// How many new sessions and stateless calls wait for a slot, in all regions.
+    pub(super) fn waiting(&self, version: VersionId) -> u64 {
+        let regions = self.cluster.regions().into_iter();
+        let sessions = regions.map(|(_, group)| u64::from(group.state().queued(version)));
+        sessions.sum::<u64>() + self.activity.calls.total(Counted::Waiting(version))
+    }
+
+    /// The number of sessions and stateless calls.
+    fn count(&self, of: Limited) -> u64 {
+        self.cluster.count_sessions(of) + self.activity.calls.total(of.into())
+    }
+}

@@ -1,0 +1,203 @@
+//! Words the warnings about calls: those of [`rows`](super::rows), and those of workers. [`state`] decides about them.
+
+use super::rows::Rows;
+use super::unserved::forget_command;
+use super::{CallFacts, FunctionStatus, state};
+use pontoon_findings::Kind;
+use pontoon_health::{Problem, Suspect, Trouble};
+use pontoon_proto::admin as pb;
+use pontoon_proto::id::FunctionId;
+use pontoon_raft::catalog::Catalog;
+use pontoon_raft::directory::worker::Worker;
+
+const RESTART_WORKER: &str =
+    "if a server hangs, restart it; `pontoon sidecar --canary` does that by itself";
+
+/// The function or model of a row.
+pub(super) struct Subject<'a> {
+    pub(super) function_id: FunctionId,
+    pub(super) function: &'a str,
+    /// Empty for the function's own row.
+    pub(super) model: &'a str,
+    /// The command that forgets the model, if it is only remembered.
+    pub(super) forget: Option<String>,
+}
+
+impl CallFacts {
+    pub(super) fn warnings(&self, rows: &Rows<'_>) -> Vec<pb::Warning> {
+        let catalog = &self.catalog;
+        let mut warnings = Vec::new();
+        for (&(id, model), row) in rows {
+            if !state::kinds_of(&row.status).is_empty() {
+                let subject = Subject {
+                    function_id: id,
+                    function: catalog.function(id).map_or("", |function| &function.name),
+                    model,
+                    forget: forget_command(catalog, id, model),
+                };
+                warnings.extend(of_row(&subject, &row.status));
+            }
+        }
+        warnings.extend(self.worker_warnings(catalog));
+        warnings
+    }
+
+    fn worker_warnings(&self, catalog: &Catalog) -> Vec<pb::Warning> {
+        let mut warnings = Vec::new();
+        for directory in &self.directories {
+            warnings.extend(directory.workers().filter_map(|worker| {
+                let problem = self.problems.get(&worker.id)?;
+                let trouble = problem.trouble(self.is_hung(worker, problem))?;
+                let host = directory
+                    .sidecar_host(worker.id)
+                    .map_or("", |host| &host.name);
+                let function = &catalog.function(worker.function)?.name;
+                let suspect = self.suspects.get(&worker.id).cloned();
+                Some(of_worker(worker, host, function, trouble, problem, suspect))
+            }));
+        }
+        warnings
+    }
+}
+
+fn of_worker(
+    worker: &Worker,
+    host: &str,
+    function: &str,
+    trouble: Trouble,
+    problem: &Problem,
+    suspect: Option<Suspect>,
+) -> pb::Warning {
+    let state = match trouble {
+        Trouble::Ejected => "is ejected",
+        Trouble::SlowOrHung => "is slow or hung",
+        Trouble::Stalled => "has stalled",
+        Trouble::Failing if problem.is_unauthorized => "rejects calls",
+        Trouble::Failing => "fails",
+    };
+    let cure = match trouble {
+        _ if problem.is_unauthorized => {
+            "if its server wants an API key, give that to its sidecar with `--server-key-file`; after a change, restart the sidecar"
+        }
+        Trouble::Ejected => {
+            "see the worker's log and its GPU; it returns to service by itself once it works"
+        }
+        Trouble::SlowOrHung | Trouble::Stalled => RESTART_WORKER,
+        Trouble::Failing => "see the worker's log and its GPU",
+    };
+    let suspect = suspect.filter(|_| matches!(trouble, Trouble::Ejected | Trouble::Failing));
+    let place = if host.is_empty() {
+        String::new()
+    } else {
+        format!(" on {host}")
+    };
+    let name = Some(worker.name.to_string()).filter(|name| !name.is_empty());
+    let name = name.unwrap_or_else(|| worker.id.to_string());
+    pb::Warning {
+        what: format!(
+            "worker {name} of function {function}{place} {state}: {problem}{}",
+            user_of(suspect.as_ref())
+        ),
+        kind: Kind::Worker.into(),
+        subject: name,
+        cure: with_requests_first(suspect.as_ref(), cure),
+        affects_calls: true,
+        ..Default::default()
+    }
+}
+
+/// The clause that names the only user with failures.
+fn user_of(suspect: Option<&Suspect>) -> String {
+    suspect.map_or_else(String::new, |user| {
+        format!("; all failed calls are from {}", user.name)
+    })
+}
+
+/// Without other users, a user's failures are no evidence against the requests.
+fn with_requests_first(suspect: Option<&Suspect>, cure: &str) -> String {
+    match suspect.filter(|user| user.has_other_users) {
+        Some(Suspect { name, .. }) => {
+            format!(
+                "first check the requests of {name}, which the server may not support; then {cure}"
+            )
+        }
+        None => cure.to_owned(),
+    }
+}
+
+/// The warnings of a row.
+pub(super) fn of_row(row: &Subject<'_>, status: &FunctionStatus) -> Vec<pb::Warning> {
+    let Subject {
+        function, model, ..
+    } = *row;
+    let failures = &status.failures;
+    let suspect = failures.suspect.as_ref().filter(|_| failures.counted() > 0);
+    let wait = if status.waiting == 1 {
+        "call waits"
+    } else {
+        "calls wait"
+    };
+    let (subject, model) = match model {
+        "" => (function, String::new()),
+        model => (model, format!(" for model {model}")),
+    };
+    let cause = match failures.cause.as_str() {
+        cause if cause.is_empty() || failures.counted() == 0 => String::new(),
+        cause => format!(" (the last: {cause})"),
+    };
+    let warning = |kind: Kind| {
+        let (problem, cure) = describe(&kind, status);
+        let cure = match (&kind, &row.forget) {
+            (Kind::NoWorker, Some(command)) => {
+                format!("{cure}; if the model is retired, run `{command}`")
+            }
+            (Kind::NoWorker | Kind::WaitingCalls | Kind::Hung, _) => cure.to_owned(),
+            _ => with_requests_first(suspect, cure),
+        };
+        pb::Warning {
+            function_id: row.function_id.to_string(),
+            model: row.model.to_owned(),
+            what: format!(
+                "function {function} {problem}{model}: {} {wait}, {} failed in 5 min{cause}{}",
+                status.waiting,
+                failures.counted(),
+                user_of(suspect)
+            ),
+            cure,
+            kind: kind.into(),
+            subject: subject.to_owned(),
+            affects_calls: true,
+            is_problem: false,
+        }
+    };
+    state::kinds_of(status).into_iter().map(warning).collect()
+}
+
+/// The condition of a row, and its fix.
+fn describe(kind: &Kind, status: &FunctionStatus) -> (&'static str, &'static str) {
+    const START_WORKER: &str =
+        "start a worker, or check its sidecar with `pontoon sidecar --check`";
+    match kind {
+        Kind::NoWorker if status.workers > 0 => (
+            "has no ready worker",
+            "see its workers' states in `pontoon worker list`; `pontoon worker undrain` returns a drained one to service",
+        ),
+        Kind::NoWorker => ("has no ready worker", START_WORKER),
+        Kind::WaitingCalls if status.lacks_worker && !status.is_recycling => {
+            ("has a version without a ready worker", START_WORKER)
+        }
+        Kind::WaitingCalls if status.slots_used < status.slots => (
+            "has free slots that its waiting calls may not use",
+            "see `pontoon worker list` for ejected workers, and `pontoon version list -o wide` for limits",
+        ),
+        Kind::WaitingCalls => (
+            "has no free slot",
+            "start more workers, or raise the slots with `pontoon version set --slots`",
+        ),
+        Kind::Hung => ("has only workers that are slow or hung", RESTART_WORKER),
+        _ => (
+            "has failed calls",
+            "see the `call` lines in the nodes' logs, and the workers' logs",
+        ),
+    }
+}

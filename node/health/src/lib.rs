@@ -1,0 +1,30 @@
+//! Everything that a node learns from its calls: the health of workers, the traffic of functions, and the usage of users.
+//!
+//! Each call ends in one [`Outcome`]. [`workers`] finds those that fail, stall or are lost. [`traffic`] counts calls for metrics and
+//! findings, [`usage`] keeps the daily totals, and [`call_counts`] the calls in flight. An [`Activity`] bundles them, and
+//! exchanges them with the other nodes.
+
+mod activity;
+mod call_counts;
+pub mod floor;
+mod outcome;
+mod traffic;
+mod usage;
+mod workers;
+
+pub use activity::Activity;
+pub use call_counts::{CallCounts, Counted, CountedCall, slots_ceded, user_key};
+pub use outcome::{CallFailure, End, Ending, Facts, GRPC_SERVER_ERRORS, Outcome};
+pub use traffic::{
+    FAILED_CALLS_MAX, Failure, Failures, Finished, MINUTES as TRAFFIC_MINUTES, Suspect, Traffic,
+    function_labels,
+};
+pub use usage::{
+    DAY, DAYS_KEPT as USAGE_DAYS_KEPT, DailyUsage, Group as UsageGroup, ROWS_MAX as USAGE_ROWS_MAX,
+    Table as UsageTable, Totals as UsageTotals,
+};
+pub use workers::{
+    Departure, Facts as FleetFacts, Fleet, Health, HealthCell, HealthState, HealthStates, Losses,
+    Machine, Model, ModelHashes, OutputFilter, Problem, Recovery, RejectedFor, RejectedSidecars,
+    Reports, Trouble, VersionHealth, Watch, Watched, WorkerHealth, is_grpc_probe,
+};

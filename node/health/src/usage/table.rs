@@ -1,0 +1,199 @@
+//! `Table` sums totals by caller, function and model, within a limit of rows. Pure.
+
+use crate::workers::Model;
+use bytes::Bytes;
+use pontoon_proto::id::{FunctionId, KeyId, TenantId};
+use pontoon_proto::peer::{UsageRequest, UsageRow};
+use std::collections::BTreeMap;
+use uuid::Uuid;
+
+/// The subject of the callers beyond a table's limit.
+const OTHER: &str = "(other)";
+
+/// The fields of a row besides its subject. Ids are numbers, which compare faster; 0 is none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Group {
+    tenant: u128,
+    key: u128,
+    function: u128,
+    model: Model,
+}
+
+/// The counts of [`UsageRow`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Totals {
+    /// The finished calls.
+    pub calls: u64,
+    /// Those that have failed.
+    pub failures: u64,
+    /// The time for which slots were held, in microseconds.
+    pub slot_us: u64,
+    /// Input, cached and output tokens, and the calls without any.
+    pub tokens: [u64; 4],
+}
+
+/// Totals by group and subject.
+#[derive(Clone, Debug)]
+pub struct Table {
+    groups: BTreeMap<Group, BTreeMap<String, Totals>>,
+    /// The number of rows with a subject, and of those for further subjects.
+    rows: [usize; 2],
+    limit: usize,
+}
+
+impl Group {
+    /// The group of a call. `key` is `None` for other credentials.
+    pub fn new(tenant: TenantId, key: Option<KeyId>, function: FunctionId, model: Model) -> Self {
+        Self {
+            tenant: tenant.0.as_u128(),
+            key: key.map_or(0, |key| key.0.as_u128()),
+            function: function.0.as_u128(),
+            model,
+        }
+    }
+}
+
+impl Totals {
+    fn add(&mut self, other: &Self) {
+        let counts = [&mut self.calls, &mut self.failures, &mut self.slot_us]
+            .into_iter()
+            .chain(&mut self.tokens);
+        for (count, more) in counts.zip(
+            [other.calls, other.failures, other.slot_us]
+                .into_iter()
+                .chain(other.tokens),
+        ) {
+            *count = count.saturating_add(more);
+        }
+    }
+}
+
+impl Table {
+    /// Creates a table with at most `limit` rows. The last quarter is reserved for the groups of further subjects.
+    pub fn new(limit: usize) -> Self {
+        Self {
+            groups: BTreeMap::new(),
+            rows: [0; 2],
+            limit,
+        }
+    }
+
+    pub(super) fn add(&mut self, group: &Group, subject: &str, totals: &Totals) {
+        if let Some(row) = self
+            .groups
+            .get_mut(group)
+            .and_then(|rows| rows.get_mut(subject))
+        {
+            return row.add(totals);
+        }
+        let is_other = subject == OTHER;
+        if !is_other && self.rows[0] >= self.limit / 4 * 3 {
+            self.add(group, OTHER, totals);
+        } else if is_other && self.rows[1] + 1 >= self.limit / 4 && *group != Group::default() {
+            self.add(&Group::default(), OTHER, totals);
+        } else {
+            // One row is reserved for the rest.
+            self.rows[usize::from(is_other)] +=
+                usize::from(!is_other || *group != Group::default());
+            self.groups
+                .entry(group.clone())
+                .or_default()
+                .insert(subject.to_owned(), *totals);
+        }
+    }
+
+    /// Adds rows. With `grouping`, it drops the fields that this doesn't select.
+    pub fn extend(&mut self, rows: &[UsageRow], grouping: Option<&UsageRequest>) {
+        let [user, key, function, model] = grouping.map_or([true; 4], |by| {
+            [by.by_user, by.by_key, by.by_function, by.by_model]
+        });
+        let id = |bytes: &[u8], is_kept| {
+            Uuid::from_slice(bytes)
+                .ok()
+                .filter(|_| is_kept)
+                .map_or(0, |id| id.as_u128())
+        };
+        for row in rows {
+            let group = Group {
+                tenant: id(&row.tenant, user || key),
+                key: id(&row.key, key),
+                function: id(&row.function, function),
+                model: (model && !row.model.is_empty()).then(|| row.model.as_str().into()),
+            };
+            let totals = Totals {
+                calls: row.calls,
+                failures: row.failures,
+                slot_us: row.slot_us,
+                tokens: [
+                    row.input_tokens,
+                    row.cached_tokens,
+                    row.output_tokens,
+                    row.calls_without_tokens,
+                ],
+            };
+            self.add(&group, if user { &row.subject } else { "" }, &totals);
+        }
+    }
+
+    /// Its rows.
+    pub fn rows(&self) -> Vec<UsageRow> {
+        let id = |id: u128| {
+            if id == 0 {
+                Bytes::new()
+            } else {
+                Bytes::copy_from_slice(&id.to_be_bytes())
+            }
+        };
+        let rows = self
+            .groups
+            .iter()
+            .flat_map(|(group, rows)| rows.iter().map(move |row| (group, row)));
+        let convert = |(group, (subject, totals)): (&Group, (&String, &Totals))| {
+            let [
+                input_tokens,
+                cached_tokens,
+                output_tokens,
+                calls_without_tokens,
+            ] = totals.tokens;
+            UsageRow {
+                tenant: id(group.tenant),
+                subject: subject.clone(),
+                key: id(group.key),
+                function: id(group.function),
+                model: group.model.as_deref().unwrap_or_default().to_owned(),
+                calls: totals.calls,
+                failures: totals.failures,
+                slot_us: totals.slot_us,
+                input_tokens,
+                cached_tokens,
+                output_tokens,
+                calls_without_tokens,
+            }
+        };
+        rows.map(convert).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        /// Proves O-USE-2d.
+        #[test]
+        fn o_use_2_rows_are_limited_and_no_call_is_lost(calls in prop::collection::vec((1..9_u128, 0..30_u8), 0..200), limit in 4..40_usize) {
+            let mut table = Table::new(limit);
+            for (function, subject) in &calls {
+                let group = Group { function: *function, ..Group::default() };
+                table.add(&group, &subject.to_string(), &Totals { calls: 1, ..Totals::default() });
+            }
+            let rows = table.rows();
+            prop_assert!(rows.len() <= limit);
+            let mut reloaded = Table::new(limit);
+            reloaded.extend(&rows, None);
+            prop_assert_eq!(&reloaded.rows(), &rows);
+            prop_assert_eq!(rows.iter().map(|row| row.calls).sum::<u64>(), calls.len() as u64);
+        }
+    }
+}

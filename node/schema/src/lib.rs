@@ -1,0 +1,8 @@
+//! The formats and limits that the command line and the nodes share.
+
+pub mod delegation;
+pub mod node_config;
+pub mod old_defaults;
+mod records;
+
+pub use records::{CATALOG_FILE_MAX, EXPORT_MAX, PUBLISHED_GRACE, derived_id};
