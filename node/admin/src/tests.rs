@@ -41,9 +41,14 @@ impl World {
         };
         let peers = Peers::new(me, None);
         let transport = Arc::new(peers.clone());
-        let cluster =
-            pontoon_testing::single_node_cluster(folder.path(), [7; 16], at.node, "n1", transport)
-                .await;
+        let cluster = pontoon_testing_cluster::single_node_cluster(
+            folder.path(),
+            [7; 16],
+            at.node,
+            "n1",
+            transport,
+        )
+        .await;
         let listener = socket::listen("tests", "127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let ending = cluster.clone();

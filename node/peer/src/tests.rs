@@ -28,7 +28,10 @@ const OTHER: NodeId = NodeId(2);
 pub(super) async fn lone(folder: &std::path::Path, peers: &Peers) -> Cluster {
     let me = peers.me();
     let transport = Arc::new(peers.clone());
-    pontoon_testing::single_node_cluster(folder, me.cluster, me.at.node, &me.name, transport).await
+    pontoon_testing_cluster::single_node_cluster(
+        folder, me.cluster, me.at.node, &me.name, transport,
+    )
+    .await
 }
 
 pub(super) fn me(node: u32) -> LocalNode {

@@ -1,4 +1,4 @@
-//! Helpers for the unit tests of several packages: certificates, captured logs, paused time, golden files, a single-node cluster,
+//! Helpers for the unit tests of several packages: certificates, captured logs, paused time, golden files,
 //! and mocks of an identity provider and an authorization service.
 
 #![allow(
@@ -9,7 +9,6 @@
 mod authority;
 mod clock;
 mod golden;
-mod group;
 mod issuer;
 mod log;
 mod tls;
@@ -17,8 +16,6 @@ mod tls;
 pub use authority::AuthorityServer;
 pub use clock::advance_time_when_idle;
 pub use golden::{Golden, GoldenFiles};
-pub use group::single_node_cluster;
 pub use issuer::{Algorithm, FailureMode, Issuer, SigningKey};
 pub use log::Log;
-pub use pontoon_raft::store::snapshot::Snapshots;
 pub use tls::{CLUSTER, Ca};

@@ -1,4 +1,6 @@
-//! Starts a single-node Raft cluster for tests.
+//! Starts a single-node Raft cluster for tests. It is apart from the other helpers, so that those need neither openraft nor sled.
+
+#![allow(clippy::unwrap_used, reason = "only tests use it")]
 
 use pontoon_proto::id::NodeId;
 use pontoon_raft::cluster::{self, Cluster};

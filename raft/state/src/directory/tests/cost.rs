@@ -9,9 +9,8 @@ use crate::codec;
 use crate::directory::Directory;
 use crate::directory::command::Command;
 use crate::directory::session::Leaving;
-use crate::machine::{Clock, Machine};
-use pontoon_proto::id::GroupId;
-use pontoon_testing::Snapshots;
+use crate::machine::{Clock, Machine as _};
+use std::io::{BufReader, BufWriter, Seek as _};
 use std::time::Duration;
 
 /// The environment variable with the number of sessions for a child process. Without it, those tests do nothing.
@@ -89,14 +88,13 @@ fn sessions_whose_node_was_lost() {
 #[ignore = "needs a process of its own"]
 fn sessions_that_came_by_a_snapshot() {
     let Some(count) = sessions() else { return };
-    let dir = tempfile::tempdir().unwrap();
-    let snapshots = Snapshots::open(dir.path(), GroupId::Catalog).unwrap();
     let world = filled(count, &[2]);
     let from = busy();
-    let write = |to: &mut _| codec::write_state(&world.state, to);
-    let file = snapshots.write(1, Directory::KIND, b"", write).unwrap();
+    let mut writer = BufWriter::new(tempfile::tempfile().unwrap());
+    codec::write_state(&world.state, &mut writer).unwrap();
+    let mut file = writer.into_inner().unwrap();
     let took = Duration::from_nanos(busy() - from);
-    let bytes = std::fs::metadata(file.path()).unwrap().len() / count;
+    let bytes = file.metadata().unwrap().len() / count;
     println!("snapshot of {count} sessions: {bytes} bytes each, written in {took:?} of CPU");
     assert!(took < Duration::from_secs(2), "{took:?}");
     let from = busy();
@@ -106,9 +104,9 @@ fn sessions_that_came_by_a_snapshot() {
     drop(world);
 
     let from = busy();
-    let (_, mut reader) = file.open().unwrap();
+    file.rewind().unwrap();
+    let mut reader = BufReader::new(file);
     let state: Directory = codec::read_state(&mut reader).unwrap();
-    reader.finish().unwrap();
     let took = Duration::from_nanos(busy() - from);
     println!("read back: {took:?} of CPU");
     assert!(took < Duration::from_secs(5), "{took:?}");
