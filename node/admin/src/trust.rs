@@ -3,6 +3,7 @@
 use super::Context;
 use super::access::Caller;
 use super::read::parse;
+use super::status::trusts::{admits_strangers, warning};
 use super::write::{atomic, unknown};
 use pontoon_net::external::ExternalServer;
 use pontoon_proto::admin as pb;
@@ -10,16 +11,6 @@ use pontoon_proto::id::{FunctionId, TenantId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command, Restrictions, SigningKeys, TrustedParty};
 use tonic::{Response, Status};
-
-/// Issuers that sign tokens for all their customers, and let the requester choose the audience.
-const SHARED_ISSUERS: [&str; 6] = [
-    "accounts.google.com",
-    "token.actions.githubusercontent.com",
-    "gitlab.com",
-    "app.terraform.io",
-    "agent.buildkite.com",
-    "oidc.vercel.com",
-];
 
 impl Context {
     pub(super) async fn set_trust(
@@ -194,50 +185,6 @@ pub(super) fn check_strangers(
     ))
 }
 
-/// Whether any customer of a shared issuer passes the restrictions, although they don't ask for that with the subject `*`.
-/// Functions limit what callers may do, not who they are.
-fn admits_strangers(party: &TrustedParty, restrictions: &Restrictions) -> bool {
-    let TrustedParty::Issuer { issuer, .. } = party else {
-        return false;
-    };
-    let host = issuer.trim_start_matches("https://").trim_end_matches('/');
-    if !SHARED_ISSUERS.contains(&host) || restrictions.subjects.iter().any(|pattern| pattern == "*")
-    {
-        return false;
-    }
-    // The subjects of GitHub and GitLab begin like this for all customers.
-    let matches_all = |pattern: &String| {
-        pattern.trim_matches('*').is_empty()
-            || ["repo:*", "project_path:*"]
-                .iter()
-                .any(|any| pattern.starts_with(any))
-    };
-    let is_common = |(name, _): &(String, String)| ["iss", "aud"].contains(&name.as_str());
-    let Restrictions {
-        subjects, claims, ..
-    } = restrictions;
-    claims.iter().all(is_common) && (subjects.is_empty() || subjects.iter().any(matches_all))
-}
-
-/// The warning for a trust that any customer of a shared issuer can obtain tokens for.
-pub(super) fn warning(
-    catalog: &Catalog,
-    party: &TrustedParty,
-    tenant: TenantId,
-) -> Option<pb::Warning> {
-    let is_open = admits_strangers(party, &catalog.trust_rules(party).restrictions);
-    let tenant = &catalog.tenant(tenant).filter(|_| is_open)?.name;
-    Some(pb::Warning {
-        kind: pontoon_findings::Kind::Setting.into(),
-        subject: tenant.clone(),
-        what: format!(
-            "tenant {tenant} trusts {party} without restrictions, and any customer of that issuer can get such a token"
-        ),
-        cure: "repeat `pontoon tenant trust` with --subject or --claim".to_owned(),
-        ..Default::default()
-    })
-}
-
 pub(super) fn view(catalog: &Catalog, party: &TrustedParty, tenant: TenantId) -> pb::Trust {
     let known = catalog.tenant(tenant);
     let rules = catalog.trust_rules(party);
@@ -270,39 +217,5 @@ pub(super) fn view(catalog: &Catalog, party: &TrustedParty, tenant: TenantId) ->
             ..trust
         },
         TrustedParty::Account(account) => pb::Trust { account, ..trust },
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn c_key_6_restrictions_that_every_customer_passes_count_as_none() {
-        let party = TrustedParty::Issuer {
-            issuer: "https://gitlab.com".to_owned(),
-            audience: "pontoon".to_owned(),
-        };
-        for (subjects, claim, expected) in [
-            (&[][..], None, true),
-            (&["**"], None, true),
-            (&["repo:acme/*", "repo:*:ref:refs/heads/main"], None, true),
-            (&[], Some("aud"), true),
-            (&["repo:acme/*"], None, false),
-            (&["*@acme.example"], None, false),
-            (&["**"], Some("hd"), false),
-            (&["*"], None, false),
-        ] {
-            let restrictions = Restrictions {
-                subjects: subjects.iter().map(|&subject| subject.to_owned()).collect(),
-                claims: Vec::from_iter(claim.map(|name: &str| (name.to_owned(), "x".to_owned()))),
-                functions: Vec::new(),
-            };
-            assert_eq!(
-                admits_strangers(&party, &restrictions),
-                expected,
-                "{restrictions:?}"
-            );
-        }
     }
 }

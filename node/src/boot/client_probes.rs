@@ -1,6 +1,6 @@
 //! Probes the client addresses and the DNS servers of the other nodes, because a node can't test its own from the outside (O-WRN-5).
 //!
-//! Each node reports its results with its state, and `admin/node_warnings.rs` compares them.
+//! Each node reports its results with its state, and `admin/src/status/probes.rs` compares them.
 
 use crate::config::Config;
 use crate::config::raw::host_of;

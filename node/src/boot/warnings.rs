@@ -79,17 +79,15 @@ fn certificate(config: &Config, tls: &Tls) -> OwnCertificate {
 
 fn paths(cluster: &Cluster, catalog: &Catalog, peers: &Peers) -> Vec<PeerPath> {
     let own = cluster.at().node;
-    let directories = cluster
-        .regions()
-        .into_iter()
-        .map(|(_, group)| group.status().voters);
-    let groups = Vec::from_iter(
-        directories
-            .chain([cluster.catalog().status().voters])
-            .filter(|voters| voters.contains(&own)),
-    );
-    let votes_with =
-        |node: NodeId| own < node && groups.iter().any(|voters| voters.contains(&node));
+    let votes_with = |node: NodeId| {
+        let directories = cluster
+            .regions()
+            .into_iter()
+            .map(|(_, group)| group.status());
+        let mut groups = directories.chain([cluster.catalog().status()]);
+        own < node
+            && groups.any(|group| group.voters.contains(&own) && group.voters.contains(&node))
+    };
     let paths = catalog.members().map(|to| PeerPath {
         to: to.name.clone(),
         detour: peers.detour(to.at.node).and_then(|detour| {
@@ -100,7 +98,7 @@ fn paths(cluster: &Cluster, catalog: &Catalog, peers: &Peers) -> Vec<PeerPath> {
         }),
         between_voters: peers
             .rtt_floor(to.at.node)
-            .filter(|_| votes_with(to.at.node)),
+            .filter(|time| *time > PeerPath::NEAR && votes_with(to.at.node)),
     });
     paths.collect()
 }

@@ -5,7 +5,7 @@ use pontoon_health::{Activity, Counted, Departure, Failures, Model, Problem, Sus
 use pontoon_net::clock;
 use pontoon_peer::Peers;
 use pontoon_proto::id::{FunctionId, NodeId, RegionId, WorkerId};
-use pontoon_proto::peer::NodeState;
+use pontoon_proto::peer::{NodeState, Warning};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::directory::Directory;
@@ -105,6 +105,28 @@ impl CallFacts {
     pub(super) fn count(&self, of: Counted) -> u64 {
         self.counts.get(&of).copied().unwrap_or(0)
     }
+}
+
+/// Collects the sidecars that this node has rejected, and returns a note for each host.
+pub fn rejected_sidecars(cluster: &Cluster, activity: &Activity) -> Vec<Warning> {
+    let workers_of = |host: &str| {
+        let mut workers = BTreeSet::new();
+        for directory in cluster.local_directories() {
+            // During an upgrade, the other nodes still serve an old sidecar.
+            let is_there = |id: &_| {
+                directory.sidecar_host(*id).is_some_and(|one| {
+                    one.name == host && pontoon_health::floor::is_served(&one.build)
+                })
+            };
+            workers.extend(directory.workers().map(|worker| worker.id).filter(is_there));
+        }
+        workers
+    };
+    let rejected = activity.workers.rejected.list(workers_of);
+    rejected
+        .into_iter()
+        .map(|(host, reason)| super::rejected_sidecars::note(host, &reason))
+        .collect()
 }
 
 fn suspect(traffic: &Traffic, worker: &Worker, problem: &Problem) -> Option<Suspect> {

@@ -3,7 +3,7 @@
 //! [`facts`] takes a snapshot of the running node. All rules are pure functions of it:
 //!
 //! * [`functions`] counts workers and calls, [`rows`] groups them by model, and [`state`] classifies a row. [`services`] lists the rows.
-//! * [`calls`], [`lost_machines`], [`unserved`], [`keys`], [`settings`] and [`probes`] produce the cluster's warnings and notes.
+//! * [`calls`], [`lost_machines`], [`unserved`], [`keys`], [`trusts`], [`settings`] and [`probes`] produce the cluster's warnings and notes.
 //! * [`node`] and [`rejected_sidecars`](mod@rejected_sidecars) produce those that only one node can know, and that it sends in its pings.
 
 mod calls;
@@ -20,13 +20,13 @@ mod settings;
 mod state;
 #[cfg(test)]
 mod tests;
+pub(crate) mod trusts;
 mod unserved;
 
-pub use facts::CallFacts;
 pub(crate) use facts::Facts;
+pub use facts::{CallFacts, rejected_sidecars};
 pub use functions::FunctionStatus;
 pub use node::{OwnCertificate, OwnFacts, PeerPath};
-pub use rejected_sidecars::rejected_sidecars;
 pub(crate) use rows::Rows;
 pub(crate) use state::State;
 

@@ -92,6 +92,11 @@ pub struct PeerPath {
     pub between_voters: Option<Duration>,
 }
 
+impl PeerPath {
+    /// No round trip up to this one is reported, so it need not be collected.
+    pub const NEAR: Duration = Duration::from_millis(FIXED_TIMING_MAX_MS);
+}
+
 fn warning(kind: Kind, what: String, cure: impl Into<String>) -> Warning {
     Warning {
         kind: kind.into(),

@@ -1,38 +1,14 @@
 //! Words this node's notes about the sidecars that it has rejected (O-WRN-10b).
 
 use pontoon_findings::Kind;
+use pontoon_health::RejectedFor;
 use pontoon_health::floor::{MIN_SIDECAR, UPGRADE_SIDECAR};
-use pontoon_health::{Activity, RejectedFor, floor};
 use pontoon_proto::connect::FOREIGN_LISTENER_ADVICE;
 use pontoon_proto::peer;
-use pontoon_raft::cluster::Cluster;
-use std::collections::BTreeSet;
 
 const NEW_TOKEN: &str = "start it with a new token from `pontoon worker token FUNCTION`";
 
-/// A note for each host.
-pub fn rejected_sidecars(cluster: &Cluster, activity: &Activity) -> Vec<peer::Warning> {
-    let workers_of = |host: &str| {
-        let mut workers = BTreeSet::new();
-        for directory in cluster.local_directories() {
-            // During an upgrade, the other nodes still serve an old sidecar.
-            let is_there = |id: &_| {
-                directory
-                    .sidecar_host(*id)
-                    .is_some_and(|one| one.name == host && floor::is_served(&one.build))
-            };
-            workers.extend(directory.workers().map(|worker| worker.id).filter(is_there));
-        }
-        workers
-    };
-    let rejected = activity.workers.rejected.list(workers_of);
-    rejected
-        .into_iter()
-        .map(|(host, reason)| note(host, &reason))
-        .collect()
-}
-
-fn note(host: String, reason: &RejectedFor) -> peer::Warning {
+pub(super) fn note(host: String, reason: &RejectedFor) -> peer::Warning {
     let (kind, cause, cure) = match reason {
         RejectedFor::ExpiredKey(key) => (
             Kind::Expiry,

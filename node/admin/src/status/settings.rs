@@ -2,7 +2,7 @@
 
 use super::Facts;
 use super::probes::{self, Reporter};
-use crate::trust;
+use super::trusts;
 use pontoon_findings::Kind;
 use pontoon_proto::admin as pb;
 use pontoon_proto::format::FORMAT;
@@ -60,7 +60,7 @@ impl Facts {
             });
         let of_trusts = catalog
             .parties()
-            .filter_map(|(party, tenant)| trust::warning(catalog, party, tenant));
+            .filter_map(|(party, tenant)| trusts::warning(catalog, party, tenant));
         let mut warnings = Vec::from_iter(of_nodes.chain(disagreements).chain(of_trusts));
         warnings.extend(hold);
         warnings.extend(shared_name);

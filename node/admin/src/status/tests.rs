@@ -92,7 +92,7 @@ fn catalog() -> Catalog {
             actor: actor(),
         }),
         Command::SetStateless {
-            affinity: String::new(),
+            affinity: "x-session".to_owned(),
             version: VERSION,
             actor: actor(),
         },

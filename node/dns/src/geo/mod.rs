@@ -2,7 +2,7 @@
 
 pub(super) mod file;
 #[cfg(test)]
-mod selection;
+mod selection_tests;
 #[cfg(test)]
 pub(super) mod tests;
 

@@ -12,8 +12,8 @@ use super::fields::{self, Record};
 use super::file::{self, File};
 use super::table::{self, Error, Place};
 use super::values::Fields;
+use crate::status::trusts;
 use crate::steps::Steps;
-use crate::trust;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::TenantId;
 use pontoon_raft::catalog::Catalog;
@@ -77,7 +77,7 @@ pub(super) fn plan(
         .filter_map(|record| change(record, catalog, &planner.catalog))
         .collect();
     let warnings = planner.listed.iter().filter_map(|record| match record {
-        Record::Trust(tenant, party) => trust::warning(&planner.catalog, party, *tenant),
+        Record::Trust(tenant, party) => trusts::warning(&planner.catalog, party, *tenant),
         _ => None,
     });
     let cure = || "add `subjects` or `claims` to it".to_owned();
