@@ -90,7 +90,7 @@ pub struct Resume {
 pub struct RoundTrip {
     /// The shortest sample: the path without queues. It limits windows.
     pub min: Duration,
-    /// The median of the last samples. Timeouts follow it.
+    /// Follows the median of the last samples. Timeouts follow it.
     pub smoothed: Duration,
 }
 
@@ -111,6 +111,11 @@ impl RoundTrip {
             min: sample,
             smoothed: sample.min(of_control.max(BETWEEN_NODES_MAX)),
         }
+    }
+
+    /// The estimate for timeouts that abort something, which includes an unconfirmed CONNECT.
+    pub fn upper_estimate(&self) -> Duration {
+        self.smoothed.max(self.min)
     }
 
     /// Whether a ping should confirm it.

@@ -30,7 +30,7 @@ pub enum LivenessStatus {
 #[derive(Debug)]
 pub struct Liveness {
     round_trip: RoundTrip,
-    /// The last two samples, oldest first. The estimate is their median with the next, so that one outage does not inflate it.
+    /// The last two samples, oldest first. The estimate follows their median with the next, so that one outage does not inflate it.
     samples: [Duration; 2],
     /// When bytes last arrived.
     received: Duration,
@@ -64,7 +64,7 @@ impl Liveness {
             smoothed: smoothed.min(SAMPLE_MAX),
         };
         // The next sample can confirm this estimate or lower it.
-        self.samples = [Duration::ZERO, min.max(smoothed).min(SAMPLE_MAX)];
+        self.samples = [Duration::ZERO, self.round_trip.upper_estimate()];
     }
 
     /// Records that bytes have arrived.
@@ -93,9 +93,11 @@ impl Liveness {
         if let Some(sample) = sample.filter(|sample| *sample <= SAMPLE_MAX) {
             let [older, newer] = self.samples;
             self.samples = [newer, sample];
+            let median = sample.clamp(older.min(newer), older.max(newer));
             self.round_trip = RoundTrip {
                 min: sample.min(self.round_trip.min),
-                smoothed: sample.clamp(older.min(newer), older.max(newer)),
+                // It rises only halfway, because a lossy link has many slow samples.
+                smoothed: median.min((self.round_trip.smoothed + median) / 2),
             };
         }
     }

@@ -178,11 +178,11 @@ fn k_con_8_only_two_slow_samples_raise_the_round_trip() {
     for (connect, pings, expected) in [
         (40, &[2_500][..], 40),
         (40, &[40, 2_500, 40, 40, 2_500], 40),
-        (40, &[2_500, 2_500], 2_500),
-        (40, &[2_500, 2_500, 40], 2_500),
+        (40, &[2_500, 40, 2_500], 1_270),
+        (40, &[2_500, 2_500, 40], 1_885),
         (2_500, &[], 400),
         (2_500, &[40], 40),
-        (2_500, &[2_500], 2_500),
+        (2_500, &[2_500], 1_450),
     ] {
         let mut liveness = Liveness::new(ms(connect));
         liveness.set_round_trip(RoundTrip::of_connect(ms(connect), ms(40)));

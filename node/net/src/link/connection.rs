@@ -77,9 +77,6 @@ impl Link {
         };
         link.liveness.set_round_trip(round_trip);
         link.send(&Frame::RoundTrip(link.round_trip()));
-        if round_trip.is_doubtful() {
-            link.ping();
-        }
         link
     }
 
@@ -198,6 +195,13 @@ impl Link {
 
     pub(super) fn age(&self) -> Duration {
         self.started.elapsed()
+    }
+
+    /// Pings if the CONNECT was suspiciously slow. The link must have a tunnel, because a node reads idle ones too rarely.
+    pub(super) fn confirm_round_trip(&mut self) {
+        if self.is_dialer && self.round_trip().is_doubtful() {
+            self.ping();
+        }
     }
 
     /// Queues a ping, unless one is in flight.

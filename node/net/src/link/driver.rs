@@ -102,6 +102,7 @@ impl Driver {
         if state.tunnel.number() == 0 {
             link.settle();
             link.liveness.received(link.age());
+            link.confirm_round_trip();
             state.link = Some(link);
             state.last_read = LastRead::Unknown;
         }

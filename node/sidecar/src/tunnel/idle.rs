@@ -56,7 +56,7 @@ async fn serve(incarnation: Arc<WorkerIncarnation>, mut idle: NodeLink) {
             drop(counted);
             // A call may be in transit. The rejection tells its node that it can go to another worker (C-SCH-3).
             if let Ok(Ok(_)) = timeout(
-                LINGER + 2 * idle.link.round_trip().smoothed,
+                LINGER + 2 * idle.link.round_trip().upper_estimate(),
                 next_order(&mut idle),
             )
             .await

@@ -184,7 +184,11 @@ struct Request<'a> {
 impl Request<'_> {
     /// Returns when a pipelined open has failed. The keeper drops this future when the sidecar responds.
     async fn until_opened(self) -> io::Error {
-        let round_trip = self.handle.round_trip().unwrap_or_default().smoothed;
+        let round_trip = self
+            .handle
+            .round_trip()
+            .unwrap_or_default()
+            .upper_estimate();
         sleep(timeouts::OPEN_HEAD_START + 2 * round_trip).await;
         self.port.close_links(self.state.destination().worker());
         loop {

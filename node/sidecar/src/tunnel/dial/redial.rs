@@ -132,7 +132,7 @@ impl Redial<'_> {
                 () = sleep_until(next) => {
                     // A paused process continues with its streams (H-10).
                     let waits = is_paused && since.elapsed() < timeouts::NODE_PAUSED;
-                    if !waits && self.incarnation.has_lost_node(since, 8 * self.round_trip.smoothed) {
+                    if !waits && self.incarnation.has_lost_node(since, 8 * self.round_trip.upper_estimate()) {
                         return Err(io::Error::new(io::ErrorKind::TimedOut, "the entry node is unreachable"));
                     }
                     if rounds.len() < ROUNDS_MAX { rounds.push(self.round(routes())); }
