@@ -153,13 +153,17 @@ async fn attach<'a>(
     let mut control = Box::new(Control::new(port, hello, sender.clone(), registration));
     let inbound = request.get_mut();
     let recorded = record(port, &mut control, inbound).await;
-    if recorded.is_err() {
-        // The sidecar reports its worker's death only once.
-        while let Some(received) = inbound.message().now_or_never()
-            && control.receive(received).is_none()
-        {}
+    // The sidecar reports its worker's death only once.
+    while recorded.is_err()
+        && control.end.is_none()
+        && let Some(received) = inbound.message().now_or_never()
+    {
+        control.end = control.receive(received);
     }
-    recorded.map(|()| Attached::Running(control))
+    match recorded {
+        Err(rejection) if control.end != Some(StreamEnd::WorkerDead) => Err(rejection),
+        _ => Ok(Attached::Running(control)),
+    }
 }
 
 /// Has the sidecar release its stale sessions, records its worker in the directory, and welcomes it.
@@ -371,8 +375,10 @@ async fn await_releases(
             None => {}
             // The directory records a stop only for an attached sidecar.
             end @ Some(StreamEnd::SidecarStopped) => control.end = end,
-            Some(StreamEnd::WorkerDead) => return Err(lost(control.hello.grant.version)),
-            Some(_) => return Err(unavailable("the stream failed")),
+            end => {
+                control.end = end;
+                return Err(unavailable("the stream failed"));
+            }
         }
     }
     Ok(())
