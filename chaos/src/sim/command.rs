@@ -60,7 +60,7 @@ pub struct Options {
     /// Run only partitions of regions that are up to 400 ms apart, which sessions must survive
     #[arg(long, conflicts_with_all = ["bug", "pool", "names", "detours", "outages", "sessions"])]
     pub partitions: bool,
-    /// Print the log of all processes to stderr, with a filter such as info,pontoon_proxy=debug
+    /// Print the log of all processes to stderr, with a filter such as info,pontoon_scheduler=debug
     #[arg(long, requires = "seed", conflicts_with = "seeds")]
     pub log: Option<String>,
     /// File in which the event counters of mixed seeds add up over several commands, for the limits that need 1,000 seeds

@@ -3,7 +3,17 @@
 //! [`listen`] has the client sockets and their protocols. [`call`] takes one request to a worker, and its response back.
 //! [`telemetry`] has the access log and the counters.
 
-pub mod call;
-pub mod listen;
-pub mod proxies;
-pub mod telemetry;
+mod call;
+mod listen;
+mod proxies;
+mod telemetry;
+
+pub use call::{
+    Absences, BufferBudget, CatalogReplica, Context, CookiePolicy, InFlight, Installer, Limits,
+    LookupCache,
+};
+pub use listen::{Listener, serve};
+pub use proxies::{Proxies, Range};
+pub use telemetry::close::CloseReason;
+pub use telemetry::counters::Counters;
+pub use telemetry::log_limiter::LogLimiter;

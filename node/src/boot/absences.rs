@@ -8,7 +8,7 @@ use pontoon_net::clock;
 use pontoon_net::drain::Draining;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::id::RegionId;
-use pontoon_proxy::call::Absences;
+use pontoon_proxy::Absences;
 use pontoon_raft::wakes;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -12,9 +12,7 @@ use pontoon_net::cores::Cores;
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::socket::{self, TcpListener};
 use pontoon_net::tls::frontend::FrontendTls;
-use pontoon_proxy::call::Context;
-use pontoon_proxy::listen::{self, Listener};
-use pontoon_proxy::proxies::Proxies;
+use pontoon_proxy::{Context, Listener, Proxies};
 use pontoon_scheduler::Sessions;
 use std::io;
 use std::net::SocketAddr;
@@ -86,7 +84,7 @@ impl ClientPorts {
                     tls: port.tls.clone(),
                     proxies: port.proxies.clone(),
                 });
-            let serving = listen::serve(
+            let serving = pontoon_proxy::serve(
                 doors.collect(),
                 self.cores.clone(),
                 cx.clone(),

@@ -17,7 +17,7 @@ use pontoon_net::tls::Certificate;
 use pontoon_peer::Peers;
 use pontoon_proto::id::{NodeId, VersionId};
 use pontoon_proto::peer::{NodeState, node_state};
-use pontoon_proxy::call::CatalogReplica as _;
+use pontoon_proxy::CatalogReplica as _;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::NodeStatus;
 use pontoon_raft::cluster::Cluster;

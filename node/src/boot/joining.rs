@@ -24,7 +24,7 @@ use pontoon_proto::format::FORMAT;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer as pb;
 use pontoon_proto::peer::NodeState;
-use pontoon_proxy::telemetry::counters::Counters;
+use pontoon_proxy::Counters;
 use pontoon_raft::catalog::command::{Admission, Command, Node, NodeStatus, Origin, Reply};
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::identity::{GreetOutcome, Identity, IdentityError, may_bootstrap};

@@ -10,7 +10,7 @@ use pontoon_net::clock;
 use pontoon_proto::id::{KeyId, NodeBoot, NodeId, RegionId, VersionId};
 use pontoon_proto::key;
 use pontoon_proto::worker as pb;
-use pontoon_proxy::call::CatalogReplica;
+use pontoon_proxy::CatalogReplica;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command as CatalogCommand, KeyKind, NodeStatus};
 use pontoon_raft::cluster::{AttachedWorkers, Cluster};

@@ -3,8 +3,7 @@
 use crate::config::Config;
 use crate::ops::overview::DiskFacts;
 use pontoon_net::{clock, tasks};
-use pontoon_proxy::telemetry::close::CloseReason;
-use pontoon_proxy::telemetry::counters::Counters;
+use pontoon_proxy::{CloseReason, Counters};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;

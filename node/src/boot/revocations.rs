@@ -1,6 +1,6 @@
 //! Aborts the calls in flight of keys that are revoked (C-KEY-10).
 
-use pontoon_proxy::call::InFlight;
+use pontoon_proxy::InFlight;
 use pontoon_raft::cluster::Cluster;
 use std::sync::Arc;
 use std::time::Duration;

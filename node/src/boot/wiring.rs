@@ -22,10 +22,7 @@ use pontoon_net::tasks::{self, Kind};
 use pontoon_net::tls::accept::{ClientAuth, Port};
 use pontoon_peer::Peers;
 use pontoon_proto::cluster::shown;
-use pontoon_proxy::call;
-use pontoon_proxy::call::Limits;
-use pontoon_proxy::telemetry::counters::Counters;
-use pontoon_proxy::telemetry::log_limiter::LogLimiter;
+use pontoon_proxy::{Counters, Limits, LogLimiter};
 use pontoon_scheduler::{Balancer, Limiter, Sessions};
 use pontoon_tunnel::{Identity, Metrics, Upstream, WorkerPort};
 
@@ -300,7 +297,7 @@ impl Parts {
                 tracing::error!(%error, "the admin listener failed");
             }
         });
-        let context = call::Context {
+        let context = pontoon_proxy::Context {
             catalog: Arc::new(self.replicas.clone()),
             tls: self.peers.tls().cloned(),
             tokens: Tokens::new(self.config.clear_text),
@@ -311,15 +308,15 @@ impl Parts {
             absences: super::absences::watch(self, draining.clone()),
             installer: self.config.clients.installer.then(|| {
                 let url = self.config.public_addresses().url;
-                call::Installer::new(&url, self.config.clients.installer_dir.clone())
+                pontoon_proxy::Installer::new(&url, self.config.clients.installer_dir.clone())
             }),
-            lookup_cache: call::LookupCache::default(),
+            lookup_cache: pontoon_proxy::LookupCache::default(),
             counters: self.counters.clone(),
             log_limiter: Arc::new(LogLimiter::new(self.config.log.calls)),
             limits: self.limits(),
             region: self.config.region.clone(),
             commit: crate::version::commit(),
-            cookies: call::CookiePolicy {
+            cookies: pontoon_proxy::CookiePolicy {
                 http_only: self.config.clients.cookie_http_only,
                 cross_site: self.config.clients.cookie_cross_site,
             },
@@ -327,7 +324,7 @@ impl Parts {
             function_domain: self.config.clients.function_domain.clone(),
             link_base,
             bootstrap: self.config.admin_token_sha256,
-            buffers: call::BufferBudget::new(self.config.limits.buffer_bytes as usize),
+            buffers: pontoon_proxy::BufferBudget::new(self.config.limits.buffer_bytes as usize),
             forwards_address: self.config.clients.forward_client_address,
         };
         let clients =

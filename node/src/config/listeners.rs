@@ -3,7 +3,7 @@
 
 use super::raw::{Listen, Raw};
 use super::{ConfigError, bad};
-use pontoon_proxy::proxies::{Proxies, Range};
+use pontoon_proxy::{Proxies, Range};
 use std::net::{IpAddr, SocketAddr};
 
 /// An enabled listener.

@@ -33,7 +33,7 @@ use pontoon_net::tls::renewal::Renewal;
 use pontoon_proto::cluster::{self, JoinTokens};
 use pontoon_proto::format::FORMAT;
 use pontoon_proto::id::NodeId;
-use pontoon_proxy::proxies::Proxies;
+use pontoon_proxy::Proxies;
 use pontoon_raft::member::Survive;
 use raw::{LogFormat, Member, Raw, Seed, SurviveName, TimingName};
 use std::collections::BTreeMap;

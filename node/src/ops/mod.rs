@@ -23,7 +23,7 @@ use pontoon_net::tasks::{self, Kind};
 use pontoon_net::tls::Certificate;
 use pontoon_net::tls::accept::HANDSHAKE;
 use pontoon_proto::peer::NodeState;
-use pontoon_proxy::proxies::Proxies;
+use pontoon_proxy::Proxies;
 use pontoon_tunnel::Metrics;
 use ready::{Facts, GroupFacts, Readiness};
 use std::collections::BTreeMap;

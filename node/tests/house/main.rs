@@ -308,7 +308,7 @@ fn confined_apis_are_used_only_in_their_modules() {
 fn only_llm_knows_the_paths_of_llm_servers() {
     let mut wrong = Vec::new();
     for source in sources() {
-        let is_on_call_path = ["proxy", "scheduler", "tunnel", "health"]
+        let is_on_call_path = ["proxy", "scheduler", "tunnel", "peer", "health"]
             .iter()
             .any(|name| source.path.starts_with(&format!("node/{name}/src/")));
         if !is_on_call_path || source.path.contains("tests") {
@@ -474,6 +474,37 @@ fn core_libraries_have_one_version_and_banned_ones_are_absent() {
     for (name, why) in BANNED {
         if versions.contains_key(name) {
             wrong.push(format!("{name} is a dependency: {why}"));
+        }
+    }
+    report(wrong);
+}
+
+#[test]
+fn crates_depend_on_each_other_in_the_order_of_their_readme() {
+    let readme = fs::read_to_string(root().join("node/README.md")).expect("a map of the crates");
+    let rows = readme
+        .lines()
+        .filter_map(|line| line.strip_prefix("| `")?.split_once("/`"));
+    let order = Vec::from_iter(rows.map(|(name, _)| name));
+    let position = |name: &str| order.iter().position(|row| *row == name);
+    let of = |name| position(name).expect("a row");
+    let of_node = of("proxy")..of("findings");
+    let mut wrong = Vec::new();
+    for (user, name) in order.iter().enumerate().take(of("sim")).skip(1) {
+        let manifest =
+            fs::read_to_string(root().join(format!("node/{name}/Cargo.toml"))).expect("a manifest");
+        let shipped = manifest
+            .lines()
+            .take_while(|line| *line != "[dev-dependencies]");
+        for used in shipped
+            .filter_map(|line| position(line.strip_prefix("pontoon-")?.split(['.', ' ']).next()?))
+        {
+            if used <= user || user < of_node.start && of_node.contains(&used) {
+                wrong.push(format!(
+                    "{name} depends on {}: see node/README.md",
+                    order[used]
+                ));
+            }
         }
     }
     report(wrong);

@@ -33,14 +33,14 @@ pub(crate) mod wasted_calls;
 
 pub use absences::Absences;
 pub use body::buffer_budget::BufferBudget;
-pub use connection::Connection;
+pub(crate) use connection::Connection;
 pub(crate) use connection::Due;
 pub use context::{CatalogReplica, Context};
 pub use in_flight::InFlight;
 pub use limits::Limits;
 pub use local::install::Installer;
 pub use models::cache::LookupCache;
-pub use origin::Origin;
+pub(crate) use origin::Origin;
 pub use rewrite::headers::CookiePolicy;
 
 use crate::telemetry::access_log::AccessLog;

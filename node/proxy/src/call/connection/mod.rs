@@ -48,7 +48,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// One client connection.
-pub struct Connection<M: SessionHandle> {
+pub(crate) struct Connection<M: SessionHandle> {
     /// The connection's sequence number in this process, for the log.
     pub number: u64,
     /// The client's address and transport.
@@ -100,7 +100,12 @@ struct Membership<M> {
 
 impl<M: SessionHandle> Connection<M> {
     /// A new connection. It keeps `counted` until its first call, or for at most `new_for`.
-    pub fn new(number: u64, origin: Origin, counted: GaugeGuard, new_for: Duration) -> Arc<Self> {
+    pub(crate) fn new(
+        number: u64,
+        origin: Origin,
+        counted: GaugeGuard,
+        new_for: Duration,
+    ) -> Arc<Self> {
         let now = clock::now();
         Arc::new(Self {
             number,
