@@ -1,7 +1,7 @@
 //! The stored formats that this build reads and serves.
 //!
 //! Every log entry carries a format, which decides what its commands mean. Older entries are applied as older builds apply them,
-//! so replicas agree during an upgrade. The catalog raises the format once every node supports a newer one.
+//! so replicas agree during an upgrade. The catalog raises the format once every node has supported a newer one for a day.
 //!
 //! 0.1.0 has format 5, and each later release one more. A node serves at the last release's format too, so it must
 //! check the catalog's format before it proposes a command of a newer one.
@@ -15,9 +15,6 @@ pub const MIN_SERVED_FORMAT: u16 = 12;
 /// Replicas keep a running checksum of their entries, and store it in snapshots.
 pub const CHECKSUM_FORMAT: u16 = 10;
 
-/// Private sessions with shared names, strict pins, the permission to manage a model server, revocations that abort calls, and
-/// forgotten models.
+/// Private sessions with shared names, strict pins, the permission to manage a model server, revocations that abort calls,
+/// forgotten models, and the per-user limit for the sessions of a returning worker. Serving code asks `Catalog::has_format_13`.
 pub const SAFE_DEFAULTS_FORMAT: u16 = 13;
-
-/// The first format in which a directory applies the per-user limit to the sessions of a returning worker.
-pub const RETURN_LIMIT_FORMAT: u16 = 13;

@@ -38,6 +38,7 @@ mod steps;
 #[cfg(test)]
 mod tests;
 mod trust;
+mod upgrade;
 mod usage;
 mod version_settings;
 mod versions;
@@ -50,6 +51,7 @@ pub use console::Console;
 pub use old_format::upgrade_advice;
 pub(crate) use read::show_session;
 pub use socket::Socket;
+pub use status::upgrade::UpgradeWait;
 
 pub use status::{
     CallFacts, FunctionStatus, OwnCertificate, OwnFacts, PeerPath, rejected_sidecars,

@@ -31,7 +31,7 @@ impl Context {
         let is_decided = |_: &u64| {
             let catalog = self.catalog();
             let is_settled = catalog.can_serve() && catalog.format() >= catalog.format_supported();
-            is_settled || upgrade_advice(&catalog, me).is_some()
+            is_settled || self.upgrade_waits(&catalog) || upgrade_advice(&catalog, me).is_some()
         };
         let _or_late = tokio::time::timeout(super::GROUP_WAIT, changed.wait_for(is_decided)).await;
         let catalog = self.catalog();

@@ -31,7 +31,8 @@ impl Context {
     pub(crate) fn show_cluster(&self) -> pb::Cluster {
         let me = self.peers.me();
         let catalog = self.catalog();
-        let (warnings, notes) = Facts::collect(self).warnings_and_notes();
+        let facts = Facts::collect(self);
+        let (warnings, notes) = facts.warnings_and_notes();
         let mut cluster = pb::Cluster {
             id: hex::encode(shown(&me.cluster)),
             answered_by: me.name.clone(),
@@ -48,6 +49,7 @@ impl Context {
                 .unwrap_or_default(),
             warnings,
             notes,
+            upgrade_waits: facts.upgrade_wait().is_some(),
             client_access: catalog
                 .members()
                 .map(|node| pb::ClientAccess {

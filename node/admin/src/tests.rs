@@ -80,6 +80,11 @@ impl World {
             assert!(clock::now() < give_up, "the region is not born");
             let _ = tokio::time::timeout(Duration::from_millis(50), changed.changed()).await;
         }
+        // No node has registered, so the autopilot doesn't raise the format, and each write would wait for that.
+        let newest = pontoon_raft::catalog::command::Command::RaiseFormat {
+            format: pontoon_proto::format::FORMAT,
+        };
+        cluster.catalog().propose(newest, WITHIN).await.unwrap();
         let channel = Endpoint::from_shared(format!("http://{address}"))
             .unwrap()
             .connect()

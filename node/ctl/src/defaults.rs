@@ -28,7 +28,10 @@ pub(super) async fn can_store(
         if cluster.format >= needed {
             return Ok(true);
         }
-        if cluster.format_supported < needed || began.elapsed() >= RISE_TIMEOUT {
+        if cluster.format_supported < needed
+            || cluster.upgrade_waits
+            || began.elapsed() >= RISE_TIMEOUT
+        {
             note(&format!("warning: {consequence}: {RAISE_FORMAT}"));
             return Ok(false);
         }

@@ -117,6 +117,17 @@ pub(super) async fn cluster(verb: ClusterVerb) -> CommandResult {
             note_dry_run(dry_run, what);
             (api, cluster)
         }
+        ClusterVerb::FinishUpgrade { dry_run, api } => {
+            let mut client = client::connect(&api).await?;
+            let cluster = into_reply(
+                &api,
+                client
+                    .finish_upgrade(pb::FinishUpgradeRequest { dry_run })
+                    .await,
+            )?;
+            note_dry_run(dry_run, "raise the stored format");
+            (api, cluster)
+        }
         ClusterVerb::Export(what) => return export::run(what).await,
         ClusterVerb::RotateTokenSecret { dry_run, api } => {
             return super::links::rotate_secret(dry_run, api).await;

@@ -119,6 +119,14 @@ pub enum ClusterVerb {
         #[command(flatten)]
         api: ApiArgs,
     },
+    /// Raises the stored format now, instead of a day after the upgrade. You can't roll back afterwards.
+    FinishUpgrade {
+        /// Check that all nodes are upgraded, but change nothing.
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
     /// Saves tenants, functions, versions and keys to a file, for `cluster import`.
     ///
     /// The file contains key hashes, but no secrets, sessions or workers. Example: pontoon cluster export

@@ -17,4 +17,4 @@ pub const CALLS_CONTINUE: &str =
     "a revoked key's calls continue, and its workers keep their sessions, as in 0.8.0";
 
 /// The cause of those consequences, and their remedy.
-pub const RAISE_FORMAT: &str = "the cluster's stored format is below 13; to raise it, upgrade all nodes and remove cluster.max_format";
+pub const RAISE_FORMAT: &str = "the cluster's stored format is below 13; to raise it, upgrade all nodes, and run `pontoon cluster finish-upgrade`, after which you can't roll back";

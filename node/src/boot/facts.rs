@@ -108,6 +108,7 @@ pub(super) fn switch(parts: &Parts, draining: Draining) -> DrainControl {
     let probes = client_probes::watch(config.clone(), cluster.clone(), peers.clone());
     let activity = parts.activity.clone();
     let in_flight = parts.in_flight.clone();
+    let upgrade = parts.upgrade;
     parts.drain.switch(move |drain| {
         let is_waiting = drain.stopping || drain.stage() == node_state::Stage::Draining;
         let disk = disk_trouble(&cluster);
@@ -123,6 +124,7 @@ pub(super) fn switch(parts: &Parts, draining: Draining) -> DrainControl {
             trouble: disk.or_else(&trouble).unwrap_or_default(),
             warnings: warnings(),
             notes: rejected_sidecars(&cluster, &activity),
+            upgrade: Some(upgrade.report()),
             settings: settings.clone(),
             acme_hosts: acme_hosts.clone(),
             location: config.location.map(Into::into),

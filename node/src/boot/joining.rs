@@ -7,6 +7,7 @@
 
 use super::addresses;
 use super::error::Error;
+use super::upgrade::Upgrade;
 use crate::config::Config;
 use crate::ops;
 use crate::ops::ready::Facts;
@@ -75,11 +76,13 @@ pub(super) async fn join(
         incoming
     });
     let initial_member = config.number().filter(|_| config.bootstrap);
+    Upgrade::set_founding(&config.data_dir, initial_member.is_some()).await;
     let has_bootstrapped = match initial_member {
         Some(number) => try_bootstrap(config, identity, &peers, number).await?,
         None => false,
     };
     if !has_bootstrapped {
+        Upgrade::set_founding(&config.data_dir, false).await;
         request_admission(config, identity, &peers).await?;
     }
     stop.cancel();

@@ -5,7 +5,7 @@
 //! `addresses` finds initial members that have moved. `facts` is the data of the ops port. `drain` ends the node's work, for
 //! one of the reasons in `exit` and `lost_disk`. `lost_sessions` recovers the directory of a cluster's only node, and [`recovery`]
 //! is a command for a stopped node. `isolation` and `absences` decide when clients should use another region, and `freshness` and
-//! `old_format` when this node must reject them.
+//! `old_format` when this node must reject them. `upgrade` keeps a rollback possible.
 
 mod absences;
 mod addresses;
@@ -36,6 +36,7 @@ mod removal;
 mod replicas;
 mod resources;
 mod revocations;
+mod upgrade;
 mod warnings;
 mod wiring;
 

@@ -3,11 +3,13 @@
 use super::error::Error;
 use super::listeners::Listeners;
 use super::parts::{Clients, Parts};
+use super::upgrade::Upgrade;
 use super::{addresses, exit, joining, lost_disk, registration};
 use crate::config::Config;
 use crate::config::raw::TimingName;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use pontoon_admin::UpgradeWait;
 use pontoon_net::drain::Stage;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_net::tls::frontend::FrontendTls;
@@ -80,8 +82,9 @@ async fn run(
     let at = identity.at();
     tracing::info!(node = %config.name, number = at.node.0, boot = at.boot, region = %config.region, "starting");
     let peers = peers(&config, &identity, tls);
+    let upgrade = Upgrade::begin(&config.data_dir, at.boot).await;
     let activity = super::gossip::start(&peers);
-    let cluster = start_groups(identity, cluster_options(&config, &peers))
+    let cluster = start_groups(identity, cluster_options(&config, &peers, upgrade))
         .await
         .map_err(|error| Error::Start(error.to_string()))?;
     peers.set_catalog(cluster.catalog().state(), false);
@@ -97,9 +100,9 @@ async fn run(
         cluster.clone(),
         peers.clone(),
         activity,
+        upgrade,
         clients,
-        &cores,
-        &stop,
+        (&cores, &stop),
     );
     parts.serve(listeners, cores, &stop)?;
     let expelled = registration::keep(config.clone(), cluster.clone(), peers.clone());
@@ -149,7 +152,7 @@ fn peers(config: &Config, identity: &Arc<Identity>, tls: Option<Tls>) -> Peers {
     peers
 }
 
-fn cluster_options(config: &Config, peers: &Peers) -> cluster::Options {
+fn cluster_options(config: &Config, peers: &Peers, upgrade: Upgrade) -> cluster::Options {
     cluster::Options {
         data_dir: config.data_dir.clone(),
         members: config
@@ -170,6 +173,17 @@ fn cluster_options(config: &Config, peers: &Peers) -> cluster::Options {
         survive: config.survive,
         node_lost_after: config.node_lost_after,
         node_dead_after: config.node_dead_after,
+        may_finish_upgrade: {
+            let peers = peers.clone();
+            let report = move |node| {
+                if node == peers.at().node {
+                    Some(upgrade.report())
+                } else {
+                    peers.state(node)?.upgrade
+                }
+            };
+            Arc::new(move |catalog| UpgradeWait::of(catalog, &report).is_none())
+        },
         transport: Arc::new(peers.clone()),
         distance: {
             let peers = peers.clone();

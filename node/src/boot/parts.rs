@@ -2,6 +2,7 @@
 
 use super::drain::DrainHandle;
 use super::replicas::Replicas;
+use super::upgrade::Upgrade;
 use crate::config::Config;
 use crate::ops::ready::Readiness;
 use crate::waits::Waits;
@@ -22,6 +23,7 @@ pub(super) struct Parts {
     pub(super) cluster: Cluster,
     pub(super) peers: Peers,
     pub(super) activity: Activity,
+    pub(super) upgrade: Upgrade,
     pub(super) port: Arc<WorkerPort>,
     pub(super) sessions: Sessions,
     pub(super) balancer: Balancer,

@@ -154,7 +154,7 @@ impl Directories for Replicas {
         let catalog = self.cluster.catalog().state();
         catalog
             .per_user(version)
-            .filter(|_| catalog.format() >= pontoon_proto::format::RETURN_LIMIT_FORMAT)
+            .filter(|_| catalog.has_format_13())
     }
 
     fn slots(&self, version: VersionId) -> Option<u32> {

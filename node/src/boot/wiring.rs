@@ -6,6 +6,7 @@ use super::freshness::Freshness;
 use super::listeners::Listeners;
 use super::parts::{Clients, Parts};
 use super::replicas::Replicas;
+use super::upgrade::Upgrade;
 use super::{clients, diagnosis, dns, facts, joining, key_uses, memory, old_format};
 use crate::config::Config;
 use crate::ops;
@@ -46,9 +47,9 @@ impl Parts {
         cluster: Cluster,
         peers: Peers,
         activity: Activity,
+        upgrade: Upgrade,
         clients: Clients,
-        cores: &Cores,
-        stop: &CancellationToken,
+        (cores, stop): (&Cores, &CancellationToken),
     ) -> Parts {
         let ahead = config.limits.window_bytes;
         pontoon_net::budget::set_limit(
@@ -60,6 +61,11 @@ impl Parts {
         tasks::spawn(Kind::Critical, "freshness", freshness.clone().watch());
         let logging = old_format::log_until_served(cluster.clone());
         tasks::spawn(Kind::Worker, "old format", logging);
+        let data_dir = config.data_dir.clone();
+        let followed = cluster.clone();
+        tasks::spawn(Kind::Worker, "upgrade", async move {
+            upgrade.follow(&data_dir, followed).await
+        });
         let replicas = Replicas {
             cluster: cluster.clone(),
             key_uses: counters.key_uses.clone(),
@@ -133,6 +139,7 @@ impl Parts {
             cluster,
             peers,
             activity,
+            upgrade,
             port,
             sessions,
             balancer,

@@ -38,7 +38,7 @@ def upgrade(release: Release, binaries: Binaries, home: Path) -> str:
         export = restores.save_export(cluster) if release.format >= restores.EXPORT_FORMAT else None
         if is_live:
             upgrades.check_live(cluster, features, binaries.new)
-            report = f"{len(features)} features survived a rolling upgrade and a restart"
+            report = f"{len(features)} features survived a rolling upgrade, a rollback, a second upgrade and a restart"
         else:
             sessions = upgrades.check_killed(cluster, release, features, binaries.new)
             report = f"{len(features)} features and {sessions} open sessions survived SIGKILL of all nodes"

@@ -42,7 +42,7 @@ class Feature:
         """Runs once all features are created."""
 
     def after_node(self, region: int) -> None:
-        """Runs after the upgrade of each region's node, if the sidecars have kept running."""
+        """Runs after each upgrade or rollback of a region's node, if the sidecars have kept running."""
 
     def after_upgrade(self) -> None:
         """Runs once all nodes are upgraded, if the sidecars have kept running."""
@@ -203,10 +203,12 @@ class Connect(Feature):
         options = ["--function", cluster.info["function_id"], "--listen", str(port)]
         self.process = cluster.spawn(cluster.command_lines[0], "connect", *urls, *options, PONTOON_API_KEY=cluster.info["api_key"])
         wait_until("connect listens", lambda: f":{port}" in (cluster.home / "connect.log").read_text())
-        assert cluster.add(self.address, 100).total == 100
+        self.total = 100
+        assert cluster.add(self.address, self.total).total == self.total
 
     def after_node(self, region: int) -> None:
-        assert self.cluster.add(self.address, 1).total == 101 + region, "connect lost its session"
+        self.total += 1
+        assert self.cluster.add(self.address, 1).total == self.total, "connect lost its session"
 
     def after_upgrade(self) -> None:
         self.process.terminate()

@@ -23,22 +23,40 @@ def fill(cluster: Cluster, release: Release, kinds: Iterable[type[Feature]]) -> 
     return features
 
 
-def wait_for_newest_format(cluster: Cluster) -> None:
-    cluster.wait_for_format(cluster.admin("cluster", "show")["format_supported"])
+def finish_upgrade(cluster: Cluster, new: Path) -> None:
+    """Checks that the upgraded cluster keeps the last release's format, and then raises it."""
+    cluster.wait_for_format(LAST.format)
+    wait_until("the upgrade waits", lambda: cluster.admin("cluster", "show", binary=new)["upgrade_waits"])
+    cluster.wait_for_format(cluster.admin("cluster", "finish-upgrade", binary=new)["format_supported"])
 
 
-def roll_from_last(cluster: Cluster, features: list[Feature], new: Path) -> None:
-    """Upgrades the nodes one at a time while the features are used, and compares the replicas after each."""
-    cluster.install(new)
-    cluster.command_lines.append(new)
+def roll(cluster: Cluster, features: list[Feature], binary: Path) -> None:
+    """Restarts the nodes with a binary, one at a time, while the features are used. Compares the replicas after each."""
+    cluster.install(binary)
     for region in REGIONS:
         cluster.restart_node(region)
         for feature in features:
             feature.after_node(region)
         assert_same_hashes(cluster)
-    wait_for_newest_format(cluster)
+
+
+def roll_from_last(cluster: Cluster, features: list[Feature], new: Path) -> None:
+    cluster.command_lines.append(new)
+    roll(cluster, features, new)
+    finish_upgrade(cluster, new)
     for feature in features:
+        feature.after_node(0)
         feature.after_upgrade()
+    assert_same_hashes(cluster)
+
+
+def upgrade_and_roll_back(cluster: Cluster, features: list[Feature], new: Path) -> None:
+    """The last release must start on what this build has written with default settings."""
+    last = cluster.installed
+    roll(cluster, features, new)
+    cluster.admin("publish", "during-upgrade", binary=new)
+    roll(cluster, features, last)
+    assert "during-upgrade" in (function["name"] for function in cluster.admin("function", "list")), "the rollback has lost a function"
 
 
 def check_stored(cluster: Cluster, features: list[Feature]) -> None:
@@ -48,7 +66,11 @@ def check_stored(cluster: Cluster, features: list[Feature]) -> None:
 
 
 def check_live(cluster: Cluster, features: list[Feature], new: Path) -> None:
-    """The last release's command line, sidecars and `connect` keep working during the upgrade. Then the whole cluster restarts."""
+    """The last release's command line, sidecars and `connect` keep working during an upgrade, its rollback, and a second upgrade.
+
+    Then the whole cluster restarts.
+    """
+    upgrade_and_roll_back(cluster, features, new)
     roll_from_last(cluster, features, new)
     cluster.stop()
     cluster.start()
@@ -79,7 +101,7 @@ def check_killed(cluster: Cluster, release: Release, features: list[Feature], ne
     cluster.install(new)
     cluster.command_lines = [new]
     cluster.control_nodes("start")
-    wait_for_newest_format(cluster)
+    finish_upgrade(cluster, new)
     for session in sessions:
         assert_still_open(cluster, session)
     if keeps_sidecars:

@@ -5,7 +5,7 @@ use crate::support::member::{ADMIN_TOKEN, Member, Settings, founders};
 use crate::support::small_cluster::{Call, ask, await_readiness, command};
 use crate::support::worker::text;
 use crate::support::{cli, turn, wait};
-use pontoon_proto::format::FORMAT;
+use pontoon_proto::format::MIN_SERVED_FORMAT;
 use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -144,7 +144,7 @@ fn o_upg_1_nodes_serve_only_after_the_last_old_member_is_removed() {
 
     for node in &nodes {
         await_readiness(node, 200);
-        assert_eq!(ask(node, &["cluster", "show"])["format"], FORMAT);
+        assert_eq!(ask(node, &["cluster", "show"])["format"], MIN_SERVED_FORMAT);
         assert_eq!(released.call_unknown_function(node), 404);
     }
     assert_eq!(released.check_sidecar(0).status.code(), Some(0));
@@ -180,6 +180,9 @@ fn o_upg_1_sole_survivor_of_an_old_cluster_is_recovered_and_serves() {
     }
 
     await_readiness(&node, 200);
-    assert_eq!(ask(&node, &["cluster", "show"])["format"], FORMAT);
+    assert_eq!(
+        ask(&node, &["cluster", "show"])["format"],
+        MIN_SERVED_FORMAT
+    );
     assert_eq!(released.call_unknown_function(&node), 404);
 }

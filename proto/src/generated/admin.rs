@@ -31,7 +31,7 @@ pub struct Cluster {
     /// Whether automatic membership changes are enabled.
     #[prost(bool, tag = "5")]
     pub autopilot: bool,
-    /// The newest entry format that all nodes support; `format` rises to it within seconds.
+    /// The newest entry format that all nodes support; `format` rises to it within seconds, unless `upgrade_waits`.
     #[prost(uint32, tag = "6")]
     pub format_supported: u32,
     /// The catalog incarnation: a random id that is assigned when the cluster is bootstrapped. A restored cluster has a different one,
@@ -53,6 +53,9 @@ pub struct Cluster {
     /// Conditions that no longer need attention, but are easily forgotten.
     #[prost(message, repeated, tag = "12")]
     pub notes: ::prost::alloc::vec::Vec<Warning>,
+    /// All nodes support a newer format, and the cluster keeps the old one for a rollback: for a day, or until `FinishUpgrade`.
+    #[prost(bool, tag = "13")]
+    pub upgrade_waits: bool,
 }
 /// How clients reach a node.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -192,6 +195,13 @@ pub struct RemoveRegionRequest {
     /// Reject the request if workers of the region are serving.
     #[prost(bool, tag = "3")]
     pub careful: bool,
+}
+/// Raises the stored format now.
+#[derive(serde::Serialize, Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinishUpgradeRequest {
+    /// Validate the request, but change nothing.
+    #[prost(bool, tag = "1")]
+    pub dry_run: bool,
 }
 /// Pauses or resumes the autopilot.
 #[derive(serde::Serialize, Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2192,6 +2202,15 @@ pub mod admin_client {
                 request.into_request(),
             )
         }
+        pub fn finish_upgrade(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FinishUpgradeRequest>,
+        ) -> Answer<super::Cluster> {
+            self.0.unary(
+                "/pontoon.admin.v1.Admin/FinishUpgrade",
+                request.into_request(),
+            )
+        }
         pub fn list_audit(
             &mut self,
             request: impl tonic::IntoRequest<super::ListAuditRequest>,
@@ -2658,6 +2677,10 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::SetAutopilotRequest>,
         ) -> Result<tonic::Response<super::Cluster>, tonic::Status>;
+        async fn finish_upgrade(
+            &self,
+            request: tonic::Request<super::FinishUpgradeRequest>,
+        ) -> Result<tonic::Response<super::Cluster>, tonic::Status>;
         async fn list_audit(
             &self,
             request: tonic::Request<super::ListAuditRequest>,
@@ -2935,6 +2958,11 @@ pub mod admin_server {
                 "/pontoon.admin.v1.Admin/SetAutopilot" => {
                     grpc::serve_unary(self.limits, request, move |request| {
                         Box::pin(async move { inner.set_autopilot(request).await })
+                    })
+                }
+                "/pontoon.admin.v1.Admin/FinishUpgrade" => {
+                    grpc::serve_unary(self.limits, request, move |request| {
+                        Box::pin(async move { inner.finish_upgrade(request).await })
                     })
                 }
                 "/pontoon.admin.v1.Admin/ListAudit" => {

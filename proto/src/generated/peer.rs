@@ -843,6 +843,9 @@ pub struct NodeState {
     /// Those whose DNS server it has repeatedly failed to reach.
     #[prost(uint64, repeated, tag = "32")]
     pub unreached_name_servers: ::prost::alloc::vec::Vec<u64>,
+    /// Unset until it has joined the cluster, and before 0.9.0.
+    #[prost(message, optional, tag = "33")]
+    pub upgrade: ::core::option::Option<Upgrade>,
 }
 /// Nested message and enum types in `NodeState`.
 pub mod node_state {
@@ -883,6 +886,16 @@ pub mod node_state {
             }
         }
     }
+}
+/// A node's part in the decision to raise the stored format.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Upgrade {
+    /// The seconds until it has run this release for a day.
+    #[prost(uint64, tag = "1")]
+    pub wait_s: u64,
+    /// It has founded the cluster with this release, so there is nothing to roll back to.
+    #[prost(bool, tag = "2")]
+    pub has_founded: bool,
 }
 /// A node's DNS server.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -8,7 +8,7 @@ use crate::directory::Directory;
 use crate::group::{Group, Quorum};
 use crate::maps::SortedMap;
 use crate::placement::{self, Distance, RoundTrip};
-use pontoon_proto::format::FORMAT;
+use pontoon_proto::format::{FORMAT, MIN_SERVED_FORMAT};
 use pontoon_proto::id::{NodeId, RegionId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ const WITHIN: Duration = Duration::from_secs(5);
 const STEADY: u32 = 30;
 
 /// Runs on the catalog's leader. Marks nodes as dead after `dead_after` without a heartbeat, and as alive when they respond
-/// again. Also raises the entry format once every node supports a newer one.
+/// again.
 pub(crate) async fn mark(catalog: &Group<Catalog>, dead_after: Duration) {
     if !catalog.leads() || !catalog.connected() {
         return;
@@ -68,6 +68,15 @@ pub(crate) async fn mark(catalog: &Group<Catalog>, dead_after: Duration) {
             }
         }
     }
+}
+
+/// Runs on the catalog's leader. Raises the entry format once every node supports a newer one: to [`MIN_SERVED_FORMAT`]
+/// immediately, and beyond it if `may_finish` agrees.
+pub(crate) async fn raise_format(catalog: &Group<Catalog>, may_finish: impl Fn(&Catalog) -> bool) {
+    if !catalog.leads() || !catalog.connected() {
+        return;
+    }
+    let state = catalog.state();
     // A removed node still votes until it has been replaced.
     let reads = |node: &&Arc<Node>| {
         let silent = catalog.silent_for(node.at.node);
@@ -75,12 +84,15 @@ pub(crate) async fn mark(catalog: &Group<Catalog>, dead_after: Duration) {
             || silent.is_some_and(|silent| silent < Quorum::CONNECTED_FOR)
     };
     let oldest = state.nodes().filter(reads).map(|node| node.format).min();
-    let oldest = oldest.unwrap_or(0);
-    if oldest.min(FORMAT) > state.format() {
-        let command = Command::RaiseFormat {
-            format: oldest.min(FORMAT),
-        };
-        catalog.propose(command, WITHIN).await.ok();
+    let mut format = oldest.unwrap_or(0).min(FORMAT);
+    if format > state.format() && !may_finish(&state) {
+        format = format.min(MIN_SERVED_FORMAT);
+    }
+    if format > state.format() {
+        catalog
+            .propose(Command::RaiseFormat { format }, WITHIN)
+            .await
+            .ok();
     }
 }
 

@@ -76,6 +76,8 @@ pub struct Options {
     pub node_lost_after: Duration,
     /// Time without a heartbeat after which a node is marked dead, and replaced in its groups.
     pub node_dead_after: Duration,
+    /// Whether the format may rise above that of the last release, once all members support that.
+    pub may_finish_upgrade: Arc<dyn Fn(&Catalog) -> bool + Send + Sync>,
     /// The transport to other nodes.
     pub transport: Arc<dyn Transport>,
     /// The measured round-trip times to other nodes.
@@ -519,6 +521,7 @@ async fn pilot(inner: Weak<Inner>) {
         let Some(inner) = inner.upgrade() else { return };
         let context = inner.context();
         autopilot::watch::mark(&inner.catalog, inner.options.node_dead_after).await;
+        autopilot::watch::raise_format(&inner.catalog, &*inner.options.may_finish_upgrade).await;
         let of_catalog = memories.get_or_insert_with(GroupId::Catalog, Default::default);
         autopilot::step(&inner.catalog, &context, of_catalog).await;
         let regions = inner.regions.load_full();

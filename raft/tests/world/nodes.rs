@@ -255,6 +255,7 @@ impl Nodes {
             timing: self.timing,
             survive: self.survive,
             node_lost_after: Duration::from_secs(2),
+            may_finish_upgrade: Arc::new(|_| true),
             node_dead_after: self.dead_after,
             transport: Arc::new(Port {
                 from: node,

@@ -161,7 +161,7 @@ impl Record {
             }
             Record::Version(id) => {
                 let spec = catalog.version_spec(catalog.version(*id)?);
-                super::version::show(&spec, catalog.has_safe_defaults(), &mut fields);
+                super::version::show(&spec, catalog.has_format_13(), &mut fields);
                 fields.put(
                     "weight",
                     catalog
@@ -194,7 +194,7 @@ impl Record {
                 fields.put("one_session", key.one_session);
                 fields.put("may_mint", key.may_mint);
                 fields.put("allow", key.allow);
-                if matches!(key.kind, KeyKind::Client { .. }) && catalog.has_safe_defaults() {
+                if matches!(key.kind, KeyKind::Client { .. }) && catalog.has_format_13() {
                     fields.put_bool("manage", !key.no_manage);
                 }
             }
@@ -229,7 +229,7 @@ fn trust(catalog: &Catalog, tenant: TenantId, party: &TrustedParty, fields: &mut
             .collect::<Vec<_>>(),
     );
     fields.put_functions(catalog, tenant, &rules.restrictions.functions);
-    if catalog.has_safe_defaults() {
+    if catalog.has_format_13() {
         fields.put_bool("manage", catalog.trust_may_manage(party));
     }
     match &rules.keys {

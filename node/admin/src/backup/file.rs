@@ -135,7 +135,7 @@ impl Tenant {
             trust_rules: rules.filter(|(_, rules)| !is_default(rules)).collect(),
             managing_trusts: catalog
                 .parties_of(tenant.id)
-                .filter(|party| catalog.has_safe_defaults() && catalog.trust_may_manage(party))
+                .filter(|party| catalog.has_format_13() && catalog.trust_may_manage(party))
                 .cloned()
                 .collect(),
         }
@@ -170,7 +170,7 @@ impl Export {
     pub(super) fn of(catalog: &Catalog, cluster: String, time: String, stale: bool) -> Export {
         let versions = catalog.versions();
         Export {
-            format: if catalog.has_safe_defaults() {
+            format: if catalog.has_format_13() {
                 FORMAT
             } else {
                 RELEASED_FORMAT

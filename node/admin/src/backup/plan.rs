@@ -287,7 +287,7 @@ impl Planner {
                 .is_none_or(|claim| claim == Claim::Possible)
                 && models.forgotten().all(|name| name != model)
         });
-        if is_unknown && self.catalog.has_safe_defaults() {
+        if is_unknown && self.catalog.has_format_13() {
             let forget = Command::ForgetModel {
                 version,
                 model: model.to_owned(),

@@ -47,6 +47,7 @@ dispatch! {
     set_survive(pb::SetSurviveRequest) -> pb::Region;
     recover_region(pb::RecoverRegionRequest) -> pb::Region;
     remove_region(pb::RemoveRegionRequest) -> pb::Region;
+    finish_upgrade(pb::FinishUpgradeRequest) -> pb::Cluster;
     set_autopilot(pb::SetAutopilotRequest) -> pb::Cluster;
     list_audit(pb::ListAuditRequest) -> pb::ListAuditReply;
     list_groups(pb::ListGroupsRequest) -> pb::ListGroupsReply;

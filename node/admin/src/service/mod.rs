@@ -86,6 +86,14 @@ impl Service {
         self.0.set_autopilot(caller, request.into_inner()).await
     }
 
+    async fn finish_upgrade(
+        &self,
+        request: Request<pb::FinishUpgradeRequest>,
+    ) -> RpcResult<pb::Cluster> {
+        let caller = self.0.admit(&request, Role::Operator).await?;
+        self.0.finish_upgrade(caller, request.into_inner()).await
+    }
+
     async fn list_audit(
         &self,
         request: Request<pb::ListAuditRequest>,

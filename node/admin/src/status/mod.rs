@@ -3,7 +3,7 @@
 //! [`facts`] takes a snapshot of the running node. All rules are pure functions of it:
 //!
 //! * [`functions`] counts workers and calls, [`rows`] groups them by model, and [`state`] classifies a row. [`services`] lists the rows.
-//! * [`calls`], [`lost_machines`], [`unserved`], [`keys`], [`trusts`], [`settings`] and [`probes`] produce the cluster's warnings and notes.
+//! * [`calls`], [`lost_machines`], [`unserved`], [`keys`], [`trusts`], [`upgrade`], [`settings`] and [`probes`] produce the cluster's warnings and notes.
 //! * [`node`] and [`rejected_sidecars`](mod@rejected_sidecars) produce those that only one node can know, and that it sends in its pings.
 
 mod calls;
@@ -22,6 +22,7 @@ mod state;
 mod tests;
 pub(crate) mod trusts;
 mod unserved;
+pub(crate) mod upgrade;
 
 pub(crate) use facts::Facts;
 pub use facts::{CallFacts, rejected_sidecars};
@@ -50,7 +51,8 @@ impl Facts {
         let notes = unserved::notes(local, &rows)
             .into_iter()
             .chain(older_losses)
-            .chain(self.key_notes());
+            .chain(self.key_notes())
+            .chain(self.upgrade_note());
         (warnings.collect(), notes.collect())
     }
 }

@@ -148,7 +148,7 @@ fn unattended_hold(catalog: &Catalog, responding: &[(&str, &NodeState)]) -> Opti
     let is_unattended =
         !holders.is_empty() && responding.iter().all(|(name, _)| !holders.contains(name));
     (catalog.can_serve() && format < FORMAT && is_unattended).then(|| pb::Warning {
-        what: format!("only {} holds the stored format at {format}, so its replacement or removal makes a rollback impossible", holders.join(", ")),
+        what: format!("only {} holds the stored format at {format}, so after its replacement or removal, a rollback is possible for at most a day", holders.join(", ")),
         cure: format!("to keep that option, first set cluster.max_format = {format} on another node"),
         kind: Kind::Setting.into(),
         subject: holders.join(", "),

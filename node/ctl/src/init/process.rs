@@ -310,7 +310,7 @@ async fn check_ready(api: &ApiArgs) -> Result<(), CommandError> {
     if nodes
         .iter()
         .any(|node| node.ready && node.name == cluster.answered_by)
-        && cluster.format >= cluster.format_supported
+        && (cluster.format >= cluster.format_supported || cluster.upgrade_waits)
     {
         Ok(())
     } else {

@@ -12,8 +12,8 @@ use pontoon_net::{clock, socket};
 use pontoon_proto::admin::admin_client::AdminClient;
 use pontoon_proto::admin::{
     CreateFunctionRequest, CreateKeyRequest, CreateTenantRequest, CreateVersionRequest,
-    EvictWorkerRequest, GetClusterRequest, Group, ListGroupsRequest, ListKeysRequest,
-    ListNodesRequest, ListVersionsRequest, ListWorkersRequest, VersionPolicy,
+    EvictWorkerRequest, FinishUpgradeRequest, GetClusterRequest, Group, ListGroupsRequest,
+    ListKeysRequest, ListNodesRequest, ListVersionsRequest, ListWorkersRequest, VersionPolicy,
 };
 use pontoon_proto::format::FORMAT;
 use std::collections::{BTreeMap, BTreeSet};
@@ -283,7 +283,7 @@ impl Admins {
         Ok(known)
     }
 
-    /// Waits until every node writes the newest entry format, which limits and other settings need.
+    /// Waits until every node writes the newest entry format, which limits and other settings need. Old data needs no rollback here.
     pub(super) async fn newest_format(&self) -> Result<(), Error> {
         for (node, client) in &self.0 {
             wait_for(
@@ -292,6 +292,16 @@ impl Admins {
                     let asked = client.clone().get_cluster(timed(GetClusterRequest {}));
                     Ok(match asked.await {
                         Ok(reply) if reply.get_ref().format >= u32::from(FORMAT) => Check::Done,
+                        Ok(reply) if reply.get_ref().upgrade_waits => {
+                            let finished = client
+                                .clone()
+                                .finish_upgrade(timed(FinishUpgradeRequest::default()))
+                                .await;
+                            finished.map_or_else(
+                                |status| Check::Missing(status_text(&status)),
+                                |_| Check::Done,
+                            )
+                        }
                         Ok(reply) => Check::Missing(format!(
                             "it still writes format {}",
                             reply.get_ref().format

@@ -26,4 +26,5 @@ mod metrics;
 mod settings;
 mod sidecar_errors;
 mod support;
+mod upgrade;
 mod webhook;

@@ -157,7 +157,7 @@ fn o_upg_2_commands_keep_the_old_defaults_and_say_so_below_format_13() {
         ] {
             let notes = fixture.notes(arguments).await;
             assert!(
-                notes.contains("as in 0.8.0") && notes.contains("remove cluster.max_format"),
+                notes.contains("as in 0.8.0") && notes.contains("finish-upgrade"),
                 "{arguments:?}: {notes}"
             );
         }

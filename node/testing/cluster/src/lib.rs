@@ -32,6 +32,7 @@ pub async fn single_node_cluster(
         timing: Some(Timing::LAN),
         survive: Survive::Region,
         node_lost_after: Duration::from_secs(5),
+        may_finish_upgrade: Arc::new(|_| true),
         node_dead_after: Duration::from_secs(600),
         distance: Arc::new(|_| None),
         transport,

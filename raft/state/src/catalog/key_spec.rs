@@ -89,7 +89,7 @@ impl Catalog {
             actor: actor.to_owned(),
         };
         let abort = abort_at
-            .filter(|_| self.has_safe_defaults())
+            .filter(|_| self.has_format_13())
             .map(|value| Command::Set {
                 setting: Setting::Aborted(id),
                 value,

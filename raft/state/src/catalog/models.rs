@@ -286,7 +286,7 @@ impl Catalog {
         let mut dropped = models.trim();
         let previous = previous.iter().flat_map(|list| list.iter());
         let unlisted =
-            previous.filter(|model| self.has_safe_defaults() && models.find(&model.id).is_none());
+            previous.filter(|model| self.has_format_13() && models.find(&model.id).is_none());
         dropped.extend(unlisted.map(|model| base_name(&model.id).to_owned()));
         self.store_models(version, models, dropped);
         Ok(())
@@ -352,7 +352,7 @@ impl Catalog {
     fn store_models(&mut self, version: VersionId, mut models: Models, forgotten: Vec<String>) {
         for name in forgotten {
             models.remembered.remove(&name);
-            if self.has_safe_defaults() && !models.forgotten.contains(&name) {
+            if self.has_format_13() && !models.forgotten.contains(&name) {
                 models.forgotten.push_back(name);
             }
         }

@@ -46,7 +46,7 @@ impl Catalog {
         self.format() >= MIN_SERVED_FORMAT
     }
 
-    /// The newest entry format that all members support. The format rises to it within seconds.
+    /// The newest entry format that all members support.
     pub fn format_supported(&self) -> u16 {
         let oldest = self.members().map(|node| node.format).min();
         oldest.map_or(FORMAT, |oldest| oldest.min(FORMAT))
@@ -95,8 +95,8 @@ impl Catalog {
         self.in_format(SAFE_DEFAULTS_FORMAT, what)
     }
 
-    /// Whether the settings of [`SAFE_DEFAULTS_FORMAT`] can be stored.
-    pub fn has_safe_defaults(&self) -> bool {
+    /// Whether the features of [`SAFE_DEFAULTS_FORMAT`] can be stored. Once a node serves only from that format, its callers' other branches go.
+    pub fn has_format_13(&self) -> bool {
         self.format() >= SAFE_DEFAULTS_FORMAT
     }
 
@@ -107,8 +107,8 @@ impl Catalog {
             return Ok(());
         }
         Err(Reply::Refused(format!(
-            "{what} entry format {needed}, and the cluster writes {format}: the format is raised \
-             within seconds once all nodes support it; see `pontoon cluster show`"
+            "{what} entry format {needed}, and the cluster writes {format}: upgrade all nodes, \
+             and run `pontoon cluster finish-upgrade`, after which you can't roll back"
         )))
     }
 

@@ -136,7 +136,7 @@ impl Catalog {
 
     /// Whether a trust's callers may use the management routes of model servers. All may until that can be stored.
     pub fn trust_may_manage(&self, party: &TrustedParty) -> bool {
-        !self.has_safe_defaults() || self.records.managing.contains(party)
+        !self.has_format_13() || self.records.managing.contains(party)
     }
 
     /// The rules of a trust; the default if it has none.

@@ -34,7 +34,7 @@ pub struct Attach {
     pub spare_after_ms: Option<u64>,
     /// The terms of its sessions; `None` for a stateless worker.
     pub terms: Option<Terms>,
-    /// The per-user limit for its sessions. It must be `None` below [`pontoon_proto::format::RETURN_LIMIT_FORMAT`].
+    /// The per-user limit for its sessions. It must be `None` below format 13.
     pub per_user: Option<u32>,
 }
 

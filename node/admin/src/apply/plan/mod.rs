@@ -198,7 +198,7 @@ impl Planner<'_> {
 
     /// Whether a safe default can be stored. If not, the plan warns of the `consequence`.
     fn can_store_default(&mut self, consequence: &'static str) -> bool {
-        let can_store = self.catalog.has_safe_defaults();
+        let can_store = self.catalog.has_format_13();
         self.unsafe_defaults
             .extend((!can_store).then_some(consequence));
         can_store
