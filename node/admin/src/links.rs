@@ -62,7 +62,7 @@ impl Context {
         self.require_served_format().await?;
         let request = request.into_inner();
         let base = self.link_base.as_ref().ok_or_else(|| {
-            Status::failed_precondition("links need a host name for each function: set clients.function_domain in the nodes' configuration")
+            Status::failed_precondition("links need a host name for each function: run `pontoon init --function-domain apps.example.com` on each node, with a domain of yours; that sets clients.function_domain")
         })?;
         let lifetime = match request.expires_in_seconds {
             0 => LIFETIME_DEFAULT,

@@ -6,7 +6,7 @@
 //! * `join` prepares further nodes, as directories or as a `block`. `source` reads an existing node's configuration directory, which
 //!   `backup` saves, and `inherit` decides what a new node gets from it.
 //! * `from_block` installs a block, after `check_join` has asked the cluster.
-//! * `grow` changes the addresses of an existing node.
+//! * `grow` changes the addresses or the function domain of an existing node.
 //!
 //! `node_files` writes a new directory: `config` builds its configuration with the addresses of this `machine`, `layout` formats that, and
 //! `files` creates files without overwriting any. `process` starts a node, `unit` installs its service, and `next_steps` says what is left.
@@ -87,8 +87,8 @@ async fn set_up(options: &Options, block: Option<block::Files>) -> CommandResult
     if let Some(block) = block {
         return from_block::run(options, &directory, block).await;
     }
-    if let Some(public_ip) = options.new_address()? {
-        return grow::run(options, &directory, public_ip).await;
+    if options.changes_node() {
+        return grow::run(options, &directory).await;
     }
     match &options.restore {
         Some(backup) => bootstrap::restored(options, &directory, backup).await,

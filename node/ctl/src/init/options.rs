@@ -50,7 +50,7 @@ const NOT_WITH_FROM: [&str; 17] = [
 pub struct Options {
     /// Host name or IP address by which clients and sidecars reach the node. Repeat it for several nodes, which get a directory each
     /// [default with --restore: that of the backup]
-    #[arg(long, value_name = "HOST", required_unless_present_any = ["restore", "public_ip", "from"])]
+    #[arg(long, value_name = "HOST", required_unless_present_any = ["restore", "public_ip", "function_domain", "from"])]
     host: Vec<String>,
     /// Address that the node advertises, also if it is behind NAT; --host is then the cluster's name. Other nodes use it too, unless
     /// there is a --private-ip. Without --host, it changes the existing node in --dir, and restarts it
@@ -154,15 +154,15 @@ impl Options {
         }
     }
 
-    fn changes_node(&self) -> bool {
-        self.public_ip.is_some() && self.host.is_empty() && !self.join && self.restore.is_none()
+    pub(super) fn changes_node(&self) -> bool {
+        (self.public_ip.is_some() || self.public.function_domain.is_some())
+            && self.host.is_empty()
+            && !self.join
+            && self.restore.is_none()
     }
 
-    /// The new public address, if the flags change an existing node.
+    /// Validates the flags that change an existing node, and returns its new public address, if it gets one.
     pub(super) fn new_address(&self) -> Result<Option<IpAddr>, CommandError> {
-        let Some(ip) = self.public_ip.filter(|_| self.changes_node()) else {
-            return Ok(None);
-        };
         let ports = [
             self.client_port,
             self.worker_port,
@@ -172,16 +172,17 @@ impl Options {
             self.plaintext_port,
         ];
         if !self.region.is_empty()
-            || self.public.is_set()
+            || self.public.acme.is_some()
+            || self.public_ip.is_none() && !self.private_ip.is_empty()
             || self.survive.is_some()
             || self.offline_ca
             || ports.iter().any(Option::is_some)
         {
             return Err(usage(
-                "--host is missing: without it, --public-ip changes an existing node, and takes only --private-ip, --serve-dns and --dir".to_owned(),
+                "--host is missing: without it, init changes the existing node in --dir, and takes only --function-domain, and --public-ip with --private-ip and --serve-dns".to_owned(),
             ));
         }
-        check_public_ip(ip).map(Some)
+        self.public_ip.map(check_public_ip).transpose()
     }
 
     /// The `--private-ip` of an existing node.

@@ -31,31 +31,34 @@ pub(super) struct Flags {
     /// File with the CA of that URL's certificate [default: the system's CAs]
     #[arg(long, value_name = "PATH", requires = "acme_directory")]
     acme_ca_file: Option<PathBuf>,
-    /// Domain whose wildcard DNS record leads to the nodes. Each function gets a host below it, which links need
+    /// Domain whose wildcard DNS record leads to the nodes. Each function gets a host below it, which links need. Without --host,
+    /// it changes the existing node in --dir, and restarts it
     #[arg(long, value_name = "DOMAIN")]
-    function_domain: Option<String>,
+    pub(super) function_domain: Option<String>,
 }
 
 impl Flags {
-    pub(super) fn is_set(&self) -> bool {
-        self.acme.is_some() || self.function_domain.is_some()
+    /// The function domain in lower case, without a wildcard or a final dot.
+    pub(super) fn function_domain(&self) -> Result<Option<String>, CommandError> {
+        let Some(domain) = &self.function_domain else {
+            return Ok(None);
+        };
+        let domain = domain
+            .trim_start_matches("*.")
+            .trim_end_matches('.')
+            .to_ascii_lowercase();
+        if !domain.split('.').all(is_label) {
+            return Err(usage(format!(
+                "--function-domain {domain:?} is not a DNS name, such as apps.example.com"
+            )));
+        }
+        Ok(Some(domain))
     }
 
     /// The settings of nodes that clients reach by these hosts, and the content of `--acme-ca-file`.
     pub(super) fn settings(&self, hosts: &[String]) -> Result<(Raw, Option<String>), CommandError> {
         let mut settings = Raw::default();
-        if let Some(domain) = &self.function_domain {
-            let domain = domain
-                .trim_start_matches("*.")
-                .trim_end_matches('.')
-                .to_ascii_lowercase();
-            if !domain.split('.').all(is_label) {
-                return Err(usage(format!(
-                    "--function-domain {domain:?} is not a DNS name, such as apps.example.com"
-                )));
-            }
-            settings.clients.function_domain = Some(domain);
-        }
+        settings.clients.function_domain = self.function_domain()?;
         let Some(email) = &self.acme else {
             return Ok((settings, None));
         };

@@ -1,4 +1,4 @@
-//! Changes the addresses in the text of a node's configuration, and keeps its comments and other settings. Pure.
+//! Changes the addresses or the function domain in the text of a node's configuration, and keeps its comments and other settings. Pure.
 
 use crate::init::config::public_listener;
 use pontoon_net::discovery::is_label;
@@ -17,7 +17,7 @@ pub(super) struct Change {
 
 /// `config` is the parsed `text`. An error is the reason why it can't be changed.
 pub(super) fn apply(text: &str, config: &Raw, change: &Change) -> Result<String, String> {
-    let mut file: DocumentMut = text.parse().map_err(|_| "node.toml is not valid TOML")?;
+    let mut file = parse(text)?;
     let listen = &config.listen;
     let public = |port| SocketAddr::new(change.public_ip, port).to_string();
     if listen.client_tls.ip().is_loopback() && !change.public_ip.is_loopback() {
@@ -58,6 +58,16 @@ pub(super) fn apply(text: &str, config: &Raw, change: &Change) -> Result<String,
         set(&mut file, "dns_service", "zone", &zone);
     }
     Ok(file.to_string())
+}
+
+pub(super) fn set_function_domain(text: &str, domain: &str) -> Result<String, String> {
+    let mut file = parse(text)?;
+    set(&mut file, "clients", "function_domain", domain);
+    Ok(file.to_string())
+}
+
+fn parse(text: &str) -> Result<DocumentMut, &'static str> {
+    text.parse().map_err(|_| "node.toml is not valid TOML")
 }
 
 /// The name by which clients know the cluster. For a single server, that may also be a name without a dot.
@@ -164,6 +174,32 @@ worker = "gw.example.com:10086"
             dns: dns.map(|address| address.parse().unwrap()),
         };
         apply(text, &toml::from_str(text).unwrap(), &change)
+    }
+
+    /// Proves O-INI-4b.
+    #[test]
+    fn function_domain_is_set_in_any_form_of_its_table() {
+        for text in [
+            SERVER.to_owned(),
+            format!("{SERVER}[clients]\ninstaller = true\n"),
+            format!("{SERVER}[clients]\nfunction_domain = 'old.test' # Links.\n"),
+            format!("clients.installer = true\n{SERVER}"),
+            format!("clients = {{ installer = true }}\n{SERVER}"),
+        ] {
+            let changed = set_function_domain(&text, "apps.test").unwrap();
+            let clients = toml::from_str::<Raw>(&changed).unwrap().clients;
+            assert_eq!(
+                clients.function_domain.as_deref(),
+                Some("apps.test"),
+                "{changed}"
+            );
+            assert_eq!(clients.installer, text.contains("installer"), "{changed}");
+            assert_eq!(
+                changed.matches('#').count(),
+                text.matches('#').count(),
+                "{changed}"
+            );
+        }
     }
 
     #[test]

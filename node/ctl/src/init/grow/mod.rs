@@ -1,4 +1,4 @@
-//! `pontoon init --public-ip` on an existing node: gives it its own addresses, so that other nodes can join it (O-INI-4).
+//! `pontoon init` on an existing node: gives it its own addresses, so that other nodes can join it, or a function domain (O-INI-4).
 //!
 //! [`edit`] changes the text of its configuration. This file checks the result, restarts the node, and reverts a change that fails.
 
@@ -25,7 +25,9 @@ use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-pub(super) async fn run(options: &Options, directory: &Path, public_ip: IpAddr) -> CommandResult {
+pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
+    let public_ip = options.new_address()?;
+    let domain = options.public.function_domain()?;
     let path = directory.join("node.toml");
     if !path.exists() {
         return Err(usage(format!(
@@ -36,7 +38,47 @@ pub(super) async fn run(options: &Options, directory: &Path, public_ip: IpAddr) 
     let source = Source::config_in(directory)?;
     let api = Target::local(&path).api();
     let is_advertised = check_running(&api, public_ip).await?;
-    let dns = &source.config().dns_service;
+    let old = text::read(&path).map_err(files::failed(&path))?;
+    let mut new = old.clone();
+    let mut changes = Vec::new();
+    if let Some(public_ip) = public_ip {
+        let change = addresses(options, source.config(), public_ip)?;
+        new = edit::apply(&new, source.config(), &change).map_err(|why| unchanged(&why))?;
+        changes.push(format!("advertise {public_ip}"));
+    }
+    if let Some(domain) = &domain {
+        new = edit::set_function_domain(&new, domain).map_err(|why| unchanged(&why))?;
+        changes.push(format!("serve functions below {domain}"));
+    }
+    let config = source::parse(&new);
+    // The file may have the domain although the running node lacks it, so that always restarts.
+    let mut report = match public_ip {
+        Some(public_ip) if new == old && is_advertised && domain.is_none() => {
+            format!("Node {} already advertises {public_ip}.\n", config.name)
+        }
+        _ => {
+            let restarted = replace(directory, &new, &config, public_ip, &api).await?;
+            format!(
+                "Node {} is configured to {}. Its URL, tokens and certificates stay valid.\n{restarted}",
+                config.name,
+                changes.join(", and to ")
+            )
+        }
+    };
+    if let Some(domain) = domain {
+        report += &format!(
+            "Create a DNS record for *.{domain}, and repeat --function-domain on any other nodes.\n"
+        );
+    }
+    if public_ip.is_some() {
+        report += &next_steps::of_node(&config);
+        report += "\nNext: pontoon init --join --public-ip IP --print | ssh USER@IP sudo pontoon init --from - --start\n";
+    }
+    Ok(report)
+}
+
+fn addresses(options: &Options, config: &Raw, public_ip: IpAddr) -> Result<Change, CommandError> {
+    let dns = &config.dns_service;
     let dns_port = dns.listen.map(|listen| listen.port()).or(options
         .serve_dns
         .then_some(pontoon_schema::node_config::DNS_PORT));
@@ -45,30 +87,14 @@ pub(super) async fn run(options: &Options, directory: &Path, public_ip: IpAddr) 
             .map(|ip| SocketAddr::new(ip, port))
     };
     let dns_address = dns_port.map(address).transpose()?;
-    let change = Change {
+    Ok(Change {
         public_ip,
         private_ip: options.single_private_ip()?,
         dns: dns_address
             .filter(|address| dns.listen != Some(*address))
             .map(require_free)
             .transpose()?,
-    };
-    let old = text::read(&path).map_err(files::failed(&path))?;
-    let new = edit::apply(&old, source.config(), &change).map_err(|why| unchanged(&why))?;
-    let config = source::parse(&new);
-    let report = if new == old && is_advertised {
-        format!("Node {} already advertises {public_ip}.\n", config.name)
-    } else {
-        let restarted = replace(directory, &new, &config, public_ip, &api).await?;
-        format!(
-            "Node {} is configured to advertise {public_ip}. Its URL, tokens and certificates stay valid.\n{restarted}",
-            config.name
-        )
-    };
-    Ok(format!(
-        "{report}{}\nNext: pontoon init --join --public-ip IP --print | ssh USER@IP sudo pontoon init --from - --start\n",
-        next_steps::of_node(&config)
-    ))
+    })
 }
 
 fn unchanged(why: &str) -> CommandError {
@@ -77,7 +103,7 @@ fn unchanged(why: &str) -> CommandError {
 
 /// Returns whether the running node already advertises the address. Fails if another does, or if it is of an older release, which may
 /// reject the new settings.
-async fn check_running(api: &ApiArgs, public_ip: IpAddr) -> Result<bool, CommandError> {
+async fn check_running(api: &ApiArgs, public_ip: Option<IpAddr>) -> Result<bool, CommandError> {
     let mut client = client::connect(api).await.map_err(|failure| CommandError {
         text: format!(
             "nothing was changed, because the node must be running, with this release: {}",
@@ -98,6 +124,9 @@ async fn check_running(api: &ApiArgs, public_ip: IpAddr) -> Result<bool, Command
             printable(build)
         )));
     }
+    let Some(public_ip) = public_ip else {
+        return Ok(false);
+    };
     // Nodes on one machine differ in their ports.
     let port = node.and_then(|node| node.client.rsplit_once(':')?.1.parse().ok());
     let address = SocketAddr::new(public_ip, port.unwrap_or_default()).to_string();
@@ -124,7 +153,7 @@ async fn replace(
     directory: &Path,
     new: &str,
     config: &Raw,
-    public_ip: IpAddr,
+    public_ip: Option<IpAddr>,
     api: &ApiArgs,
 ) -> CommandResult {
     let path = directory.join("node.toml");
@@ -135,11 +164,13 @@ async fn replace(
     service
         .check(&staged.path, &[])
         .map_err(|why| unchanged(&format!("the new configuration is invalid: {why}")))?;
-    service.check(&staged.path, &["--certified", &public_ip.to_string()]).map_err(|why| {
+    if let Some(public_ip) = public_ip {
+        service.check(&staged.path, &["--certified", &public_ip.to_string()]).map_err(|why| {
         unchanged(&format!(
             "the node can't add the address to its certificate. Fix that, and repeat this command: {why}"
         ))
     })?;
+    }
     let Some(manager) = service.manager().await else {
         staged.install(&path)?;
         return Ok("Neither systemd nor `pontoon init` has started the node as this user, so restart it yourself now.\n".to_owned());
