@@ -165,6 +165,8 @@ class NamedSession(Feature):
             assert not plan["changes"], f"the catalog no longer matches its file: {plan}"
         models = [model["id"] for model in cluster.request(1, "GET", "/v1/models", self.backend["secret"])["data"]]
         assert "org/model:8b" in models, f"the alias is missing in {models}"
+        # If the nodes have stopped before they recorded the death of its worker, the call would wait for that worker's grace period.
+        cluster.try_admin("session", "end", self.session)
         assert cluster.add(2, 1, key=self.token, function="rooms").total > 0, "the session token no longer works"
 
 

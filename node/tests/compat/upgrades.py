@@ -54,9 +54,12 @@ def upgrade_and_roll_back(cluster: Cluster, features: list[Feature], new: Path) 
     """The last release must start on what this build has written with default settings."""
     last = cluster.installed
     roll(cluster, features, new)
-    cluster.admin("publish", "during-upgrade", binary=new)
+    tenant = cluster.admin("tenant", "list")[0]
+    limit = ["tenant", "limit", tenant["name"]]
+    cluster.admin(*limit, "--sessions", "1234", binary=new)
     roll(cluster, features, last)
-    assert "during-upgrade" in (function["name"] for function in cluster.admin("function", "list")), "the rollback has lost a function"
+    assert cluster.admin(*limit)["limit"]["sessions_max"] == 1234, "the rollback has lost a write"
+    cluster.admin(*limit, "--sessions", str((tenant["limit"] or {}).get("sessions_max") or "none"))
 
 
 def check_stored(cluster: Cluster, features: list[Feature]) -> None:
