@@ -12,7 +12,10 @@ use tonic::{Response, Status};
 impl Context {
     /// Whether the cluster keeps an old format for a rollback.
     pub(super) fn upgrade_waits(&self, catalog: &Catalog) -> bool {
-        pending(catalog, |node| self.state_of(node)?.upgrade).is_some()
+        pending(catalog, self.cluster.at().node, |node| {
+            self.state_of(node)?.upgrade
+        })
+        .is_some()
     }
 
     pub(super) async fn finish_upgrade(

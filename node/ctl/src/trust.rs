@@ -71,7 +71,9 @@ async fn manage(client: &mut Client, rules: &NewTrust) -> Result<Option<bool>, C
     let given = rules.manage.map(Switch::is_on);
     if !defaults::can_store(api, client, old_defaults::TRUST_MANAGES).await? {
         if given == Some(true) {
-            note("--manage can't be stored yet: repeat this command once the format has risen");
+            note(
+                "--manage can't be stored yet: run `pontoon cluster finish-upgrade`, and repeat this command",
+            );
         }
         return Ok(given);
     }

@@ -175,14 +175,15 @@ fn cluster_options(config: &Config, peers: &Peers, upgrade: Upgrade) -> cluster:
         node_dead_after: config.node_dead_after,
         may_finish_upgrade: {
             let peers = peers.clone();
+            let own = peers.at().node;
             let report = move |node| {
-                if node == peers.at().node {
+                if node == own {
                     Some(upgrade.report())
                 } else {
                     peers.state(node)?.upgrade
                 }
             };
-            Arc::new(move |catalog| UpgradeWait::of(catalog, &report).is_none())
+            Arc::new(move |catalog| UpgradeWait::of(catalog, own, &report).is_none())
         },
         transport: Arc::new(peers.clone()),
         distance: {

@@ -64,11 +64,7 @@ impl Upgrade {
                 if stored.format == FORMAT
                     && matches!(boot.checked_sub(stored.boot), Some(0 | 1)) =>
             {
-                Self {
-                    boot,
-                    since: stored.since.min(now),
-                    ..stored
-                }
+                Self { boot, ..stored }
             }
             _ => Self {
                 format: FORMAT,
@@ -127,8 +123,8 @@ mod tests {
             (FORMAT, 3, 200, 200),
             (FORMAT - 1, 8, 200, 200),
             (FORMAT + 1, 8, 200, 200),
-            // The clock was ahead.
-            (FORMAT, 8, 50, 50),
+            // The clock is behind, as before its first synchronization.
+            (FORMAT, 8, 50, 100),
         ] {
             let stored = Upgrade {
                 format,

@@ -19,7 +19,9 @@ pub(crate) struct Facts {
     pub(super) calls: CallFacts,
     /// The committed catalog.
     pub(super) catalog: Arc<Catalog>,
-    /// The reports of the members that respond, including this node.
+    /// This node.
+    pub(super) own: NodeId,
+    /// The reports of this node, and of the members that respond.
     pub(super) states: BTreeMap<NodeId, NodeState>,
     /// The machines that have left without a drain, newest first.
     pub(super) losses: Vec<Departure>,
@@ -48,8 +50,11 @@ pub struct CallFacts {
 impl Facts {
     pub(crate) fn collect(context: &Context) -> Self {
         let catalog = context.catalog();
-        let members = catalog.members().map(|node| node.at.node);
+        let own = context.cluster.at().node;
+        let members = BTreeSet::from_iter(catalog.members().map(|node| node.at.node).chain([own]))
+            .into_iter();
         Self {
+            own,
             calls: context.call_facts(),
             states: members
                 .filter_map(|node| Some((node, context.state_of(node)?)))

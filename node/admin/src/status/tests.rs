@@ -177,6 +177,7 @@ impl Situation {
         };
         Self {
             facts: Facts {
+                own: NodeId(1),
                 calls,
                 catalog,
                 states: NODES.map(|(node, _)| (node, NodeState::default())).into(),

@@ -17,8 +17,16 @@ pub enum UpgradeWait {
 }
 
 impl UpgradeWait {
-    /// `None` if the format may rise. `report` returns the report of a member that responds.
-    pub fn of(catalog: &Catalog, report: impl Fn(NodeId) -> Option<Upgrade>) -> Option<Self> {
+    /// `None` if the format may rise. `report` returns the report of a node that responds, such as the `own` one.
+    pub fn of(
+        catalog: &Catalog,
+        own: NodeId,
+        report: impl Fn(NodeId) -> Option<Upgrade>,
+    ) -> Option<Self> {
+        // A founder may not have registered yet.
+        if report(own).is_some_and(|own| own.has_founded) {
+            return None;
+        }
         decide(&Vec::from_iter(
             catalog
                 .members()
@@ -42,17 +50,20 @@ fn decide(members: &[(&str, Option<Upgrade>)]) -> Option<UpgradeWait> {
 /// The wait of a cluster whose members all support a newer format than it has.
 pub(crate) fn pending(
     catalog: &Catalog,
+    own: NodeId,
     report: impl Fn(NodeId) -> Option<Upgrade>,
 ) -> Option<UpgradeWait> {
     let is_pending = catalog.can_serve() && catalog.format() < catalog.format_supported();
     is_pending
-        .then(|| UpgradeWait::of(catalog, report))
+        .then(|| UpgradeWait::of(catalog, own, report))
         .flatten()
 }
 
 impl Facts {
     pub(crate) fn upgrade_wait(&self) -> Option<UpgradeWait> {
-        pending(&self.catalog, |node| self.states.get(&node)?.upgrade)
+        pending(&self.catalog, self.own, |node| {
+            self.states.get(&node)?.upgrade
+        })
     }
 
     pub(super) fn upgrade_note(&self) -> Option<pb::Warning> {
@@ -63,11 +74,18 @@ impl Facts {
         };
         let stored = self.catalog.format();
         let newest = self.catalog.format_supported();
+        let has_affected_trusts = self.catalog.parties().next().is_some()
+            && self.catalog.versions_with_models().next().is_some();
+        let trusts = if has_affected_trusts {
+            "; from then on, trusts can't manage model servers until you repeat `pontoon tenant trust` with --manage"
+        } else {
+            ""
+        };
         Some(pb::Warning {
             kind: Kind::Setting.into(),
             subject: "upgrade".to_owned(),
             what: format!(
-                "the stored format stays at {stored} {until}, so that you can roll back; the features and defaults of format {newest} wait"
+                "the stored format stays at {stored} {until}, so that you can roll back; the features and defaults of format {newest} wait{trusts}"
             ),
             cure: "if you need them, and no rollback, run `pontoon cluster finish-upgrade`"
                 .to_owned(),

@@ -78,9 +78,11 @@ fn commands_do_not_wait_for_the_format_and_name_the_way_to_raise_it() {
             node.admin(&["cluster", "show"]).await["format_supported"],
             13
         );
-        let health = node.command(&["cluster", "health", "--strict"]).await;
+        node.command(&["cluster", "health", "--strict"])
+            .await
+            .expect("only a note");
         assert_contains(
-            &health.expect("only a note"),
+            &node.admin(&["cluster", "show"]).await["notes"].to_string(),
             &["for 24 h", "finish-upgrade"],
         );
 
