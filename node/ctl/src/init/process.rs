@@ -197,8 +197,8 @@ impl Service {
         self.start_child(api).await
     }
 
-    /// Runs `pontoon node --check` with these further flags.
-    pub(super) fn check(&self, config: &Path, flags: &[&str]) -> Result<(), String> {
+    /// Runs `pontoon node --check` with these further flags, and returns its warnings.
+    pub(super) fn check(&self, config: &Path, flags: &[&str]) -> Result<String, String> {
         let output = self
             .command(config)
             .and_then(|mut command| command.arg("--check").args(flags).output());
@@ -207,7 +207,7 @@ impl Service {
             .trim()
             .replace("pontoon: ", "");
         if output.status.success() {
-            Ok(())
+            Ok(stderr)
         } else {
             Err(stderr)
         }

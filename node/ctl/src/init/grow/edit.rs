@@ -60,7 +60,21 @@ pub(super) fn apply(text: &str, config: &Raw, change: &Change) -> Result<String,
     Ok(file.to_string())
 }
 
-pub(super) fn set_function_domain(text: &str, domain: &str) -> Result<String, String> {
+pub(super) fn set_function_domain(
+    text: &str,
+    config: &Raw,
+    domain: &str,
+) -> Result<String, String> {
+    let own = config.advertise.client.as_deref().and_then(host_of);
+    let is_child = |host: &String| {
+        host.split_once('.')
+            .is_some_and(|(_, parent)| parent == domain)
+    };
+    if let Some(host) = config.cluster_host().into_iter().chain(own).find(is_child) {
+        return Err(format!(
+            "{host} would then be the host of a function: use a domain that hosts nothing else, such as apps.{domain}"
+        ));
+    }
     let mut file = parse(text)?;
     set(&mut file, "clients", "function_domain", domain);
     Ok(file.to_string())
@@ -176,6 +190,13 @@ worker = "gw.example.com:10086"
         apply(text, &toml::from_str(text).unwrap(), &change)
     }
 
+    #[test]
+    fn o_ini_4b_function_domain_must_not_capture_the_servers_own_name() {
+        let set = |domain| set_function_domain(SERVER, &toml::from_str(SERVER).unwrap(), domain);
+        assert!(set("example.com").unwrap_err().contains("apps.example.com"));
+        assert!(set("gw.example.com").is_ok());
+    }
+
     /// Proves O-INI-4b.
     #[test]
     fn function_domain_is_set_in_any_form_of_its_table() {
@@ -186,7 +207,8 @@ worker = "gw.example.com:10086"
             format!("clients.installer = true\n{SERVER}"),
             format!("clients = {{ installer = true }}\n{SERVER}"),
         ] {
-            let changed = set_function_domain(&text, "apps.test").unwrap();
+            let changed =
+                set_function_domain(&text, &toml::from_str(&text).unwrap(), "apps.test").unwrap();
             let clients = toml::from_str::<Raw>(&changed).unwrap().clients;
             assert_eq!(
                 clients.function_domain.as_deref(),

@@ -47,13 +47,17 @@ pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
         changes.push(format!("advertise {public_ip}"));
     }
     if let Some(domain) = &domain {
-        new = edit::set_function_domain(&new, domain).map_err(|why| unchanged(&why))?;
+        new = edit::set_function_domain(&new, source.config(), domain)
+            .map_err(|why| unchanged(&why))?;
         changes.push(format!("serve functions below {domain}"));
     }
     let config = source::parse(&new);
-    // The file may have the domain although the running node lacks it, so that always restarts.
     let mut report = match public_ip {
-        Some(public_ip) if new == old && is_advertised && domain.is_none() => {
+        None if new == old => format!(
+            "Node {} is already configured to {}. If it has not been restarted since, restart it.\n",
+            config.name, changes[0]
+        ),
+        Some(public_ip) if new == old && is_advertised => {
             format!("Node {} already advertises {public_ip}.\n", config.name)
         }
         _ => {
@@ -66,6 +70,15 @@ pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
         }
     };
     if let Some(domain) = domain {
+        if let Some(previous) = source
+            .config()
+            .clients
+            .function_domain
+            .as_ref()
+            .filter(|previous| **previous != domain)
+        {
+            report += &format!("Links and hosts below {previous} no longer work.\n");
+        }
         report += &format!(
             "Create a DNS record for *.{domain}, and repeat --function-domain on any other nodes.\n"
         );
@@ -161,7 +174,7 @@ async fn replace(
     let old = text::read(&path).map_err(files::failed(&path))?;
     let service = Service::new(directory, config)?;
     let staged = Staged::write(&path, new)?;
-    service
+    let warnings = service
         .check(&staged.path, &[])
         .map_err(|why| unchanged(&format!("the new configuration is invalid: {why}")))?;
     if let Some(public_ip) = public_ip {
@@ -170,6 +183,12 @@ async fn replace(
             "the node can't add the address to its certificate. Fix that, and repeat this command: {why}"
         ))
     })?;
+    }
+    for warning in warnings.lines() {
+        note(&format!(
+            "warning: {}",
+            warning.replace(&*staged.path.to_string_lossy(), "node.toml")
+        ));
     }
     let Some(manager) = service.manager().await else {
         staged.install(&path)?;
