@@ -160,7 +160,17 @@ pub type ClientAccess =
 /// # Errors
 ///
 /// If the descriptors for reflection are invalid.
-pub async fn serve(
+pub fn serve(
+    listener: TcpListener,
+    socket: Option<Socket>,
+    context: Context,
+    stop: CancellationToken,
+) -> BoxFuture<'static, Result<(), Box<dyn std::error::Error + Send + Sync>>> {
+    // Boxed, so that it is compiled with this crate, and not with each change of the binary.
+    Box::pin(run(listener, socket, context, stop))
+}
+
+async fn run(
     listener: TcpListener,
     socket: Option<Socket>,
     context: Context,

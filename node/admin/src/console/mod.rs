@@ -16,6 +16,7 @@ use access::{AccessDecision, AccessPolicy};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use graphs::Graphs;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header, request};
 use http_body_util::Full;
@@ -105,7 +106,15 @@ impl Console {
     }
 
     /// Handles a request. `secure` is whether it came over TLS.
-    pub async fn respond(&self, head: &request::Parts, secure: bool) -> Response<Full<Bytes>> {
+    pub fn respond<'a>(
+        &'a self,
+        head: &'a request::Parts,
+        secure: bool,
+    ) -> BoxFuture<'a, Response<Full<Bytes>>> {
+        Box::pin(self.route(head, secure))
+    }
+
+    async fn route(&self, head: &request::Parts, secure: bool) -> Response<Full<Bytes>> {
         if !matches!(head.method, Method::GET | Method::HEAD) {
             let mut response = text(
                 StatusCode::METHOD_NOT_ALLOWED,

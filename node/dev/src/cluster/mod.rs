@@ -21,6 +21,7 @@ mod setup;
 use children::{Children, Spec};
 use control::{Request, Verb};
 use data_dir::DevDataDir;
+use futures::future::LocalBoxFuture;
 use network::{Conditions, EmulatedNetwork};
 use parking_lot::Mutex;
 use plan::{Layout, Node, Size, Worker};
@@ -122,7 +123,11 @@ impl Error {
 
 /// Runs a cluster until Ctrl-C, SIGTERM or, if requested, EOF on standard input. With a subcommand, controls a running
 /// one.
-pub async fn run(options: Options) -> Result<(), Error> {
+pub fn run(options: Options) -> LocalBoxFuture<'static, Result<(), Error>> {
+    Box::pin(execute(options))
+}
+
+async fn execute(options: Options) -> Result<(), Error> {
     let (verb, target) = match options.action {
         None => return up(options).await,
         Some(Action::Stop(target)) => (Verb::Stop, target),

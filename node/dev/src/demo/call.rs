@@ -7,6 +7,7 @@ use super::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 use super::inference::model_infer_request::InferInputTensor;
 use super::inference::{InferTensorContents, ModelInferRequest, ModelInferResponse};
 use super::tensor;
+use futures::future::LocalBoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use pontoon_net::clock;
 use pontoon_net::grpc;
@@ -157,7 +158,11 @@ pub struct CallResponse {
 }
 
 /// Makes the calls, and prints each response as it arrives.
-pub async fn run(options: Options) -> Result<(), Error> {
+pub fn run(options: Options) -> LocalBoxFuture<'static, Result<(), Error>> {
+    Box::pin(execute(options))
+}
+
+async fn execute(options: Options) -> Result<(), Error> {
     let x = options.x;
     let times = options.times;
     let output = options.output;

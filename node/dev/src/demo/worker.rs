@@ -15,6 +15,7 @@ use super::inference::{
 };
 use super::model::{self, Memory, Rejection};
 use futures::StreamExt;
+use futures::future::LocalBoxFuture;
 use http_body_util::{BodyExt, Limited};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -61,7 +62,11 @@ pub struct Options {
 }
 
 /// Serves until a signal arrives or, if requested, standard input closes.
-pub async fn run(options: Options) -> std::io::Result<()> {
+pub fn run(options: Options) -> LocalBoxFuture<'static, std::io::Result<()>> {
+    Box::pin(execute(options))
+}
+
+async fn execute(options: Options) -> std::io::Result<()> {
     let listener = socket::listen("the demo worker", &options.listen).await?;
     // Wine 8 lists the process of a listener only after that has read an option, and `chaos/platforms` needs it.
     #[cfg(windows)]
