@@ -22,7 +22,7 @@ use serde::Serialize;
 pub struct ClusterView {
     /// The settings, and the warnings that the nodes report.
     pub cluster: pb::Cluster,
-    /// One node for each name; see [`node_names`](crate::node_names).
+    /// One node for each name; see [`node_names`].
     pub nodes: Vec<pb::Node>,
     /// All groups.
     pub groups: Vec<pb::Group>,

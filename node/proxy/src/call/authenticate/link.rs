@@ -1,4 +1,4 @@
-//! Authenticates a browser's request by a browser link (a URL with a session token) or its cookie (C-LNK). [`sign_in`] builds
+//! Authenticates a browser's request by a browser link (a URL with a session token) or its cookie (C-LNK). `pontoon_auth` builds
 //! the responses.
 
 use super::credential::by_session_token;
