@@ -90,7 +90,7 @@ pub struct Resume {
 pub struct RoundTrip {
     /// The shortest sample: the path without queues. It limits windows.
     pub min: Duration,
-    /// Follows the median of the last samples. Timeouts follow it.
+    /// The smoothed median of the last three samples. Timeouts follow it.
     pub smoothed: Duration,
 }
 

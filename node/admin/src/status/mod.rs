@@ -3,7 +3,8 @@
 //! [`facts`] takes a snapshot of the running node. All rules are pure functions of it:
 //!
 //! * [`functions`] counts workers and calls, [`rows`] groups them by model, and [`state`] classifies a row. [`services`] lists the rows.
-//! * [`calls`], [`lost_machines`], [`unserved`], [`keys`], [`trusts`], [`upgrade`], [`settings`] and [`probes`] produce the cluster's warnings and notes.
+//! * [`calls`], [`lost_machines`], [`unserved`], [`keys`], [`trusts`], [`upgrade`], [`settings`] and [`probes`] produce the cluster's
+//!   warnings and notes.
 //! * [`node`] and [`rejected_sidecars`](mod@rejected_sidecars) produce those that only one node can know, and that it sends in its pings.
 
 mod calls;

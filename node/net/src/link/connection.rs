@@ -197,7 +197,7 @@ impl Link {
         self.started.elapsed()
     }
 
-    /// Pings if the CONNECT was suspiciously slow. The link must have a tunnel, because a node reads idle ones too rarely.
+    /// Pings if the CONNECT may have spanned an outage. The link must have a tunnel, because a node reads idle ones too rarely.
     pub(super) fn confirm_round_trip(&mut self) {
         if self.is_dialer && self.round_trip().is_doubtful() {
             self.ping();

@@ -95,7 +95,7 @@ impl Catalog {
         self.in_format(SAFE_DEFAULTS_FORMAT, what)
     }
 
-    /// Whether the features of [`SAFE_DEFAULTS_FORMAT`] can be stored. Once a node serves only from that format, its callers' other branches go.
+    /// Whether the features of [`SAFE_DEFAULTS_FORMAT`] can be stored. Once [`MIN_SERVED_FORMAT`] is 13, serving code need not ask.
     pub fn has_format_13(&self) -> bool {
         self.format() >= SAFE_DEFAULTS_FORMAT
     }
