@@ -17,6 +17,8 @@ mod end_to_end;
 mod failures;
 #[cfg(target_os = "linux")]
 mod operations;
+#[cfg(target_os = "linux")]
+mod reload;
 
 #[cfg(not(target_os = "linux"))]
 #[test]

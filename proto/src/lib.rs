@@ -6,7 +6,7 @@
 //! * Identity: [`id`] has the typed ids, [`key`] the API keys, and [`cluster`] the cluster id and join tokens.
 //! * Tunnels: a sidecar presents a [`ticket`] in a request that [`connect`] parses. [`link`] has the frames of tunnels,
 //!   and [`websocket`] frames a byte stream so that it passes HTTP proxies.
-//! * gRPC: the generated types are in [`admin`], [`peer`], [`worker`], [`inference`] and [`nvcf`], and [`grpc`] has the
+//! * gRPC: the generated types are in [`admin`], [`peer`], [`worker`], [`reload`], [`inference`] and [`nvcf`], and [`grpc`] has the
 //!   code that their clients and servers share.
 //! * Upgrades: [`mod@format`] lists the stored formats and their features.
 //! * Utilities: [`backoff`] spaces out retries, and [`metrics`] has counters and their text format.
@@ -29,6 +29,7 @@ pub mod metrics;
 mod names;
 pub mod protocols;
 pub mod proxy_header;
+pub mod reload;
 pub mod ticket;
 pub mod trace;
 pub mod websocket;

@@ -8,7 +8,7 @@ use std::path::Path;
 fn the_generated_code_is_that_of_the_protocol_files() {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     let generated = package.join("src/generated");
-    for name in ["admin", "inference", "nvcf", "peer", "worker"] {
+    for name in ["admin", "inference", "nvcf", "peer", "reload", "worker"] {
         let sums = fs::read_to_string(generated.join(name).with_extension("sha256")).unwrap();
         let files = sums.lines().map(|line| line.split_once("  ").unwrap());
         let mut checked = 0;

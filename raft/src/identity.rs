@@ -203,8 +203,8 @@ pub struct Identity {
     dir: PathBuf,
     join_tokens: JoinTokens,
     stored: Mutex<Stored>,
-    /// Held during a write. `stored` is not, so that a disk that hangs blocks no reader.
-    writing: Mutex<()>,
+    /// Whether this process may write. Held during a write. `stored` is not, so that a disk that hangs blocks no reader.
+    writing: Mutex<bool>,
     opened: OnceLock<Opened>,
     lock_file: File,
 }
@@ -274,7 +274,7 @@ impl Identity {
             dir: dir.into(),
             join_tokens,
             stored: Mutex::new(stored),
-            writing: Mutex::new(()),
+            writing: Mutex::new(true),
             opened: OnceLock::new(),
             lock_file,
         }
@@ -506,6 +506,12 @@ impl Identity {
         &self.dir
     }
 
+    /// Unlocks the data directory for a successor. Every later change fails.
+    pub fn release(&self) -> io::Result<()> {
+        *self.writing.lock() = false;
+        self.lock_file.unlock()
+    }
+
     /// Increments the boot epoch. Blocks until that is durable.
     pub fn raise_boot(&self) -> Result<NodeBoot, IdentityError> {
         self.change(|stored| stored.boot += 1)?;
@@ -518,9 +524,14 @@ impl Identity {
 
     fn change_in(
         &self,
-        _writing: &MutexGuard<'_, ()>,
+        may_write: &MutexGuard<'_, bool>,
         change: impl FnOnce(&mut Stored),
     ) -> Result<(), IdentityError> {
+        if !**may_write {
+            return Err(IdentityError::InUse {
+                dir: self.dir.clone(),
+            });
+        }
         let mut next = self.lock().clone();
         change(&mut next);
         write(&self.dir, &next).map_err(|error| of_files(&self.dir, error))?;

@@ -157,4 +157,14 @@ pub(super) fn fill_state(view: &mut pb::Node, state: &NodeState) {
     view.trouble.clone_from(&state.trouble);
     view.has_lost_disk = state.has_lost_disk;
     view.users.clone_from(&state.users);
+    let process = |one: &pontoon_proto::peer::Process| pb::NodeProcess {
+        pid: one.pid,
+        role: one.role.clone(),
+        build: one.build.clone(),
+        connections: one.connections,
+        calls: one.calls,
+        users: one.users.clone(),
+        left_ms: one.left_ms,
+    };
+    view.processes = state.processes.iter().map(process).collect();
 }

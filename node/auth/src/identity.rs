@@ -51,6 +51,8 @@ enum Credential {
     Approved(Arc<Approval>, Arc<TrustRules>),
     /// A session token, with the identity of the key that has minted it.
     Session(Arc<SessionToken>, Owner),
+    /// The record of one that another process of this node has accepted. It permits nothing.
+    Recorded(Arc<directory::Credential>),
 }
 
 /// The result of validating a key against this replica.
@@ -163,11 +165,22 @@ impl Caller {
         })
     }
 
+    /// The caller of a call that a retired process carries.
+    pub fn of_record(tenant: TenantId, owner: Owner, record: directory::Credential) -> Self {
+        Self {
+            tenant,
+            owner,
+            may_manage: false,
+            credential: Credential::Recorded(Arc::new(record)),
+        }
+    }
+
     /// Whether this credential covers a version of the function that it may invoke.
     pub fn may_run(&self, version: VersionId) -> bool {
         match &self.credential {
             Credential::Key(_) | Credential::Token(..) | Credential::Session(..) => true,
             Credential::Approved(approval, _) => approval.versions.contains(&version),
+            Credential::Recorded(_) => false,
         }
     }
 
@@ -200,6 +213,7 @@ impl Caller {
                 Some(&rules.restrictions.functions)
             }
             Credential::Session(token, _) => Some(std::slice::from_ref(&token.function)),
+            Credential::Recorded(_) => None,
         }
     }
 
@@ -262,6 +276,7 @@ impl Caller {
         match &self.credential {
             Credential::Key(key) => Some(key.id),
             Credential::Token(..) | Credential::Approved(..) | Credential::Session(..) => None,
+            Credential::Recorded(record) => record.key,
         }
     }
 
@@ -285,7 +300,9 @@ impl Caller {
         let subject = match &self.credential {
             Credential::Key(_) => None,
             Credential::Token(subject, _) => Some(Arc::clone(subject)),
-            Credential::Approved(..) | Credential::Session(..) => Some(self.subject().into()),
+            Credential::Approved(..) | Credential::Session(..) | Credential::Recorded(_) => {
+                Some(self.subject().into())
+            }
         };
         directory::Credential {
             key: self.billed_key(),
@@ -297,7 +314,7 @@ impl Caller {
     pub fn has_expired(&self, unix_now: u64) -> bool {
         match &self.credential {
             Credential::Key(key) => key.has_expired(unix_now),
-            Credential::Token(..) | Credential::Approved(..) => false,
+            Credential::Token(..) | Credential::Approved(..) | Credential::Recorded(_) => false,
             Credential::Session(token, _) => token.expires_unix <= unix_now,
         }
     }
@@ -309,6 +326,7 @@ impl Caller {
             Credential::Token(subject, _) => subject,
             Credential::Approved(approval, _) => &approval.subject,
             Credential::Session(token, _) => &token.subject,
+            Credential::Recorded(record) => record.subject.as_deref().unwrap_or_default(),
         }
     }
 }

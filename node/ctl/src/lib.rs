@@ -42,6 +42,8 @@ mod pages;
 mod policy;
 mod powershell;
 mod publish;
+#[cfg(unix)]
+mod reload;
 mod renew;
 mod reply;
 mod rollout;

@@ -64,6 +64,15 @@ const NODE: &[&str] = &[
     "ops",
     "trouble",
 ];
+const PROCESS: &[&str] = &[
+    "pid",
+    "role",
+    "build",
+    "connections",
+    "calls",
+    "users",
+    "ends_unix",
+];
 const AUDIT_SHORT: &[&str] = &["time_unix_ms", "actor", "subject", "what"];
 const AUDIT: &[&str] = &[
     "index",
@@ -160,8 +169,28 @@ pub async fn node(verb: NodeVerb) -> CommandResult {
         }
         NodeVerb::Show { name, api } => {
             let node = named(&name, nodes(&api).await?)?;
-            Ok(show(api.output, &node, NODE))
+            let mut text = show(api.output, &node, NODE);
+            if api.output != Output::Json && !node.processes.is_empty() {
+                let row = |process: &pb::NodeProcess| {
+                    let mut row = serde_json::json!(process);
+                    row["ends_unix"] = (process.left_ms > 0)
+                        .then(|| (pontoon_net::clock::unix_ms() + process.left_ms) / 1_000)
+                        .into();
+                    row
+                };
+                text += &format!(
+                    "\n{}",
+                    list(
+                        api.output,
+                        &Vec::from_iter(node.processes.iter().map(row)),
+                        PROCESS
+                    )
+                );
+            }
+            Ok(text)
         }
+        #[cfg(unix)]
+        NodeVerb::Reload { deadline, api } => super::reload::run(deadline, &api).await,
         NodeVerb::Drain {
             name,
             deadline,

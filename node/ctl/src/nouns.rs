@@ -318,6 +318,19 @@ pub enum NodeVerb {
         #[command(flatten)]
         api: ApiArgs,
     },
+    /// Makes this machine's node use the installed binary and its current configuration, without ending a stream.
+    ///
+    /// The old process keeps its connections until they close. If the new one fails, the old binary serves on with the old settings.
+    /// Example: pontoon node reload --deadline 10m
+    #[cfg(unix)]
+    Reload {
+        /// Longest time for which any old process may keep its connections [default: 24h].
+        #[arg(long, value_name = "DURATION", value_parser = pontoon_net::duration::parse)]
+        deadline: Option<Duration>,
+        /// The node, which must be on this machine.
+        #[command(flatten)]
+        api: ApiArgs,
+    },
     /// Drains a node, so that it can be stopped without aborting calls.
     ///
     /// It accepts no new work, finishes its calls, and hands clients, sidecars and the leadership of groups

@@ -117,7 +117,7 @@ impl Server {
     }
 
     /// Starts its tasks, and returns its counters. A simulated node has no `sockets`.
-    pub fn start(&self, sockets: Option<Sockets>, observe: Observe) -> Arc<Counters> {
+    pub fn start(&self, observe: Observe) -> Arc<Counters> {
         let shared = &self.0;
         if let Some(file) = &shared.settings.geo_file {
             let follow = Watcher::new(file.clone()).follow(shared.geo.clone());
@@ -128,13 +128,26 @@ impl Server {
         tasks::spawn(Kind::Critical, "DNS view", view);
         let hosts = resolve_hosts(shared.clone());
         tasks::spawn(Kind::Critical, "DNS host names", hosts);
-        if let Some(sockets) = sockets {
-            let udp = udp::serve(Arc::new(sockets.udp), shared.clone());
-            tasks::spawn(Kind::Critical, "DNS by UDP", udp);
-            let tcp = tcp::serve(sockets.tcp, shared.clone());
-            tasks::spawn(Kind::Critical, "DNS by TCP", tcp);
-        }
         shared.counters.clone()
+    }
+
+    /// Responds to the queries on these sockets.
+    pub fn listen(&self, sockets: Sockets) {
+        tasks::spawn(
+            Kind::Critical,
+            "DNS by UDP",
+            udp::serve(Arc::new(sockets.udp), self.0.clone()),
+        );
+        tasks::spawn(
+            Kind::Critical,
+            "DNS by TCP",
+            tcp::serve(sockets.tcp, self.0.clone()),
+        );
+    }
+
+    /// Whether it knows enough of the cluster to respond.
+    pub fn has_view(&self) -> bool {
+        self.0.view.load().is_some()
     }
 }
 

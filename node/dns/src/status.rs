@@ -48,7 +48,7 @@ impl Server {
                 "region {} has no location, because the city database lacks its addresses, so DNS uses it only as a fallback",
                 region.name
             ),
-            cure: "set dns_service.location = [LATITUDE, LONGITUDE] on its nodes, and restart them".to_owned(),
+            cure: "set dns_service.location = [LATITUDE, LONGITUDE] on its nodes, and run `pontoon node reload` on each".to_owned(),
             ..Warning::default()
         }));
         warnings

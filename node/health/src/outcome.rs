@@ -176,6 +176,25 @@ impl Outcome {
         }
     }
 
+    /// Its label in the metrics.
+    pub fn label(self) -> &'static str {
+        Self::LABELS[self.index()]
+    }
+
+    /// The outcome with this label, without its details.
+    pub fn from_label(label: &str) -> Option<Self> {
+        let all = [
+            Self::Succeeded,
+            Self::ClientError,
+            Self::Limited,
+            Self::Cancelled,
+            Self::Abandoned,
+            Self::Unavailable,
+            Self::WorkerError(None),
+        ];
+        all.into_iter().find(|outcome| outcome.label() == label)
+    }
+
     /// Whether the service has failed its caller.
     pub fn is_failure(self) -> bool {
         matches!(

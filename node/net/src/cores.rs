@@ -117,6 +117,20 @@ impl Cores {
         tasks::spawn_boxed(Kind::Critical, name, accept);
     }
 
+    /// Runs a task that serves a connection on the core that has the fewest.
+    pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        let idlest = self.idlest();
+        let _there = idlest.map(|core| core.runtime.enter());
+        let counted = idlest.map(|core| Arc::clone(&core.connections));
+        tasks::spawn(Kind::Worker, name, task.map(|()| drop(counted)));
+    }
+
+    fn idlest(&self) -> Option<&Core> {
+        self.clients
+            .iter()
+            .min_by_key(|core| Arc::strong_count(&core.connections))
+    }
+
     /// Serves a connection on the core that has the fewest. The first core wins a tie, so the acceptor wakes no other thread.
     ///
     /// # Errors
@@ -131,8 +145,7 @@ impl Cores {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let idlest = self.clients.iter();
-        let Some(core) = idlest.min_by_key(|core| Arc::strong_count(&core.connections)) else {
+        let Some(core) = self.idlest() else {
             tasks::spawn(Kind::Worker, name, serve(stream));
             return Ok(());
         };

@@ -54,6 +54,11 @@ impl Drain {
         self.0.send_replace(Stage::Serving);
     }
 
+    /// The current stage.
+    pub fn stage(&self) -> Stage {
+        *self.0.borrow()
+    }
+
     /// Enters a later stage; an earlier one is ignored. Only [`Drain::resume`] goes back.
     pub fn enter(&self, stage: Stage) {
         self.0.send_if_modified(|now| {
@@ -81,6 +86,13 @@ impl Draining {
     pub fn at(&self, stage: Stage) -> OnWake<dyn Future<Output = ()> + Send> {
         let mut draining = self.clone();
         OnWake::boxed(Box::pin(async move { draining.reached(stage).await }))
+    }
+
+    /// Waits for the next change of the stage. Never returns once the [`Drain`] was dropped.
+    pub async fn changed(&mut self) {
+        if self.0.changed().await.is_err() {
+            std::future::pending().await
+        }
     }
 
     /// Waits until the process serves again; false when the [`Drain`] was dropped.

@@ -1,4 +1,4 @@
-//! Parses command-line durations such as `90s`.
+//! Parses and formats command-line durations such as `90s`.
 
 use std::time::Duration;
 
@@ -38,6 +38,21 @@ pub fn or_seconds(text: &str) -> Result<Duration, String> {
     text.parse()
         .map(Duration::from_secs)
         .or_else(|_| parse(text))
+}
+
+/// Formats milliseconds as [`parse`] reads them, in the largest unit that divides them.
+pub fn show(ms: u64) -> String {
+    let units = [
+        (86_400_000, "d"),
+        (3_600_000, "h"),
+        (60_000, "m"),
+        (1_000, "s"),
+    ];
+    match units.into_iter().find(|(unit, _)| ms.is_multiple_of(*unit)) {
+        _ if ms == 0 => "0s".to_owned(),
+        Some((unit, name)) => format!("{}{name}", ms / unit),
+        None => format!("{ms}ms"),
+    }
 }
 
 #[cfg(test)]

@@ -48,6 +48,33 @@ pub fn reset_memory() -> Duration {
 /// connection with ENHANCE_YOUR_CALM (CVE-2023-44487).
 pub const UNSEEN_RESETS_MAX: usize = 128;
 
+/// The largest window of HTTP/2. As a connection's, it never lets one stream block another.
+const WINDOW_MAX: u32 = u32::MAX >> 1;
+
+/// Client settings between two processes of a node. The process with the client's socket has applied the limits.
+pub fn local_client() -> h2::client::Builder {
+    let mut builder = h2::client::Builder::new();
+    builder
+        .initial_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(WINDOW_MAX)
+        .max_frame_size(FRAME_MAX)
+        .max_header_list_size(WINDOW_MAX)
+        .max_concurrent_reset_streams(WINDOW_MAX as usize)
+        .max_send_buffer_size(SEND_BUFFER)
+        .data_frame_budget(WINDOW_MAX as usize);
+    builder
+}
+
+/// Server settings for [`local_client`].
+pub fn local_server() -> server::Builder {
+    let mut builder = server_builder(WINDOW_MAX, WINDOW_MAX);
+    builder
+        .initial_connection_window_size(WINDOW_MAX)
+        .max_pending_accept_reset_streams(usize::MAX)
+        .data_frame_budget(WINDOW_MAX as usize);
+    builder
+}
+
 /// Server settings for one client connection.
 pub fn server_builder(streams_max: u32, header_list: u32) -> server::Builder {
     let mut builder = server::Builder::new();

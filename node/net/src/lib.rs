@@ -21,6 +21,8 @@
 //! In a simulated [`host`], time, randomness, tasks, TCP sockets and signals are the simulation's.
 
 pub mod budget;
+#[cfg(unix)]
+pub mod channel;
 pub mod cidr;
 pub mod clock;
 pub mod cores;

@@ -28,6 +28,9 @@ const FLOOR_SAMPLES: usize = 4;
 /// The number of missed pings after which a node is logged as unresponsive.
 const SILENT: u32 = 3;
 
+/// How long a node that has announced a reload may miss pings. Its successor has 10 s to start.
+const RELOAD_PAUSE_MAX: Duration = Duration::from_secs(12);
+
 /// Every eighth ping is larger than an Ethernet packet. Otherwise a path that drops such packets would only stall tunnels and
 /// replication, and get no detour (O-DET-1).
 const PADDED_EVERY: u64 = 8;
@@ -165,6 +168,15 @@ impl Pings {
         }
     }
 
+    /// Whether a node has announced a reload so recently that it may not respond.
+    fn is_reloading(&self, node: NodeId) -> bool {
+        let is_excused = |last: &LastPing| {
+            last.state.as_ref().is_some_and(|state| state.reloading)
+                && last.asked.elapsed() < RELOAD_PAUSE_MAX
+        };
+        self.table().get(&node).is_some_and(is_excused)
+    }
+
     /// Updates the count of missed pings. Returns the count including this failure, or the count before this success.
     fn missed(&self, node: NodeId, error: Option<&Unreachable>) -> u32 {
         let mut missed = self.missed.lock();
@@ -245,6 +257,14 @@ impl Peers {
     async fn poll(&self, node: NodeId, padding: &'static [u8]) -> PingReply {
         let asked = clock::now();
         let result = self.padded_hello(node, EVERY, padding).await;
+        if self.0.pings.is_reloading(node) {
+            // Neither a miss nor the round trip says anything about the path.
+            let mut reply = result.map(|(reply, _)| reply).unwrap_or_default();
+            if let Some(state) = reply.state.take() {
+                self.0.pings.told(node, state);
+            }
+            return reply;
+        }
         self.report_refusal(node, result.as_ref().err());
         self.report_silence(node, result.as_ref().err());
         let (reply, rtt) = result.ok().unzip();

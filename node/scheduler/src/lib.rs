@@ -10,5 +10,7 @@ mod session;
 pub use admission::route::draw;
 pub use admission::{CallRequest, Eligible, Limiter, WaitLimits};
 pub use balance::rank::score;
-pub use balance::{Assignment, Balance, Balancer, Conversation, LaterTurn, Preference};
+pub use balance::{
+    Assignment, Balance, Balancer, CarriedSlot, Conversation, LaterTurn, Preference,
+};
 pub use session::{Mobility, Relation, SessionHandle, SessionService, Sessions, SpeculativeStream};

@@ -49,6 +49,9 @@ pub const CLUSTER_HOST: &str = "cluster.host";
 /// The admin API's Unix socket, in the data directory.
 pub const ADMIN_SOCKET: &str = "admin.sock";
 
+/// The socket in the data directory on which `pontoon node reload` reaches the node.
+pub const RELOAD_SOCKET: &str = "reload.sock";
+
 /// The whole file.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]

@@ -3,6 +3,7 @@
 //!
 //! The sockets are really closed, so that a load balancer's TCP health check fails immediately.
 
+use super::listeners::{CLIENT, CLIENT_TLS, Sockets, tcp_listener};
 use super::parts::Parts;
 use crate::config::Config;
 use crate::config::raw::host_of;
@@ -12,6 +13,7 @@ use pontoon_net::cores::Cores;
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::socket::{self, TcpListener};
 use pontoon_net::tls::frontend::FrontendTls;
+use pontoon_proxy::Active;
 use pontoon_proxy::{Context, Listener, Proxies};
 use pontoon_scheduler::Sessions;
 use std::io;
@@ -25,6 +27,7 @@ const RETRY: Duration = Duration::from_millis(200);
 
 /// The settings needed to reopen one port.
 struct Port {
+    name: &'static str,
     address: SocketAddr,
     tls: Option<FrontendTls>,
     proxies: Proxies,
@@ -35,6 +38,50 @@ pub(super) struct ClientPorts {
     listeners: Vec<TcpListener>,
     ports: Vec<Port>,
     cores: Cores,
+    sockets: Sockets,
+}
+
+impl Port {
+    fn new(parts: &Parts, name: &'static str, listener: &TcpListener) -> io::Result<Self> {
+        let is_tls = name == CLIENT_TLS;
+        let proxies = if is_tls {
+            &parts.config.client_tls_proxies
+        } else {
+            &parts.config.client_proxies
+        };
+        Ok(Self {
+            name,
+            address: listener.local_addr()?,
+            tls: parts.clients.frontend.clone().filter(|_| is_tls),
+            proxies: proxies.clone(),
+        })
+    }
+
+    fn with(&self, listener: TcpListener) -> Listener {
+        Listener {
+            listener,
+            tls: self.tls.clone(),
+            proxies: self.proxies.clone(),
+        }
+    }
+}
+
+/// In a retired process, serves the connections that wait at the client ports which its successor has left `unused`.
+pub(super) fn serve_backlog(parts: &Parts, active: &Active, unused: &[String]) {
+    let names = [CLIENT, CLIENT_TLS]
+        .into_iter()
+        .filter(|name| unused.iter().any(|unused| unused == name));
+    let listeners = names.filter_map(|name| {
+        let listener = tcp_listener(parts.sockets.remove(name)?).ok()?;
+        Some(Port::new(parts, name, &listener).ok()?.with(listener))
+    });
+    let serving = pontoon_proxy::serve(
+        listeners.collect(),
+        active.cores.clone(),
+        active.cx.clone(),
+        active.draining.clone(),
+    );
+    active.cores.spawn_acceptor("old client listeners", serving);
 }
 
 impl ClientPorts {
@@ -45,24 +92,17 @@ impl ClientPorts {
         tls: Option<TcpListener>,
         cores: Cores,
     ) -> io::Result<ClientPorts> {
-        let mut all = ClientPorts {
-            ports: vec![Port {
-                address: clear.local_addr()?,
-                tls: None,
-                proxies: parts.config.client_proxies.clone(),
-            }],
-            listeners: vec![clear],
+        let listeners = Vec::from_iter(std::iter::once(clear).chain(tls));
+        let ports = [CLIENT, CLIENT_TLS]
+            .into_iter()
+            .zip(&listeners)
+            .map(|(name, listener)| Port::new(parts, name, listener));
+        Ok(ClientPorts {
+            ports: ports.collect::<io::Result<_>>()?,
+            listeners,
             cores,
-        };
-        if let (Some(listener), Some(front)) = (tls, parts.clients.frontend.clone()) {
-            all.ports.push(Port {
-                address: listener.local_addr()?,
-                tls: Some(front),
-                proxies: parts.config.client_tls_proxies.clone(),
-            });
-            all.listeners.push(listener);
-        }
-        Ok(all)
+            sockets: parts.sockets.clone(),
+        })
     }
 
     /// Serves until the process exits. Connections accepted before a cancelled drain continue, and count against a
@@ -79,11 +119,7 @@ impl ClientPorts {
                 .ports
                 .iter()
                 .zip(listeners)
-                .map(|(port, listener)| Listener {
-                    listener,
-                    tls: port.tls.clone(),
-                    proxies: port.proxies.clone(),
-                });
+                .map(|(port, listener)| port.with(listener));
             let serving = pontoon_proxy::serve(
                 doors.collect(),
                 self.cores.clone(),
@@ -93,11 +129,16 @@ impl ClientPorts {
             self.cores.spawn_acceptor("client listeners", serving);
             draining.reached(Stage::Draining).await;
             listening.store(false, Ordering::Relaxed);
+            self.sockets
+                .retain(|name| ![CLIENT, CLIENT_TLS].contains(&name));
             if !draining.resumed().await {
                 return;
             }
             for port in &self.ports {
-                self.listeners.push(bind_again(port.address).await);
+                let listener = bind_again(port.address).await;
+                // Without the copy, a successor can't bind this port, and its reload fails.
+                let _or_no_reload = self.sockets.insert_tcp(port.name, port.address, &listener);
+                self.listeners.push(listener);
             }
             listening.store(true, Ordering::Relaxed);
         }

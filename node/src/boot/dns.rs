@@ -25,12 +25,12 @@ pub(super) fn serve(
     sockets: Option<Sockets>,
     draining: Draining,
 ) -> Option<Arc<Counters>> {
-    Some(
-        parts
-            .dns
-            .as_ref()?
-            .start(sockets, observer(parts, draining)),
-    )
+    let dns = parts.dns.clone()?;
+    let counters = dns.start(observer(parts, draining));
+    if let Some(sockets) = sockets {
+        parts.spawn_when_active("DNS", async move { dns.listen(sockets) });
+    }
+    Some(counters)
 }
 
 fn observer(parts: &Parts, draining: Draining) -> pontoon_dns::Observe {

@@ -17,6 +17,7 @@
 
 use pontoon_net::clock;
 use pontoon_net::drain::{Drain, DrainControl, Stage};
+use pontoon_proto::id::WorkerId;
 use pontoon_proto::peer::NodeState;
 use pontoon_proto::peer::node_state;
 use pontoon_raft::cluster::Cluster;
@@ -330,6 +331,11 @@ impl DrainHandle {
         *self.0.progress.borrow() == Progress::Serving
     }
 
+    /// Whether it is neither drained nor stopping.
+    pub(super) fn is_in_service(&self) -> bool {
+        self.is_serving() && !self.0.ending.load(Ordering::Acquire)
+    }
+
     /// Cancels the drain.
     ///
     /// # Errors
@@ -455,18 +461,18 @@ impl DrainHandle {
     }
 }
 
-/// Counts the sidecars that are attached here, and those of them that are attached nowhere else.
-pub(super) fn count_sidecars(cluster: &Cluster, port: &WorkerPort) -> (u64, u64) {
+/// The sidecars that are attached here and nowhere else.
+pub(super) fn sidecars_only_here(cluster: &Cluster, port: &WorkerPort) -> Vec<WorkerId> {
     let here = cluster.at().node;
-    let attached = port.sidecars.workers();
+    let mut attached = port.sidecars.workers();
     let states = cluster.local_directories();
-    let only = attached.iter().filter(|id| {
+    attached.retain(|id| {
         let known = states
             .iter()
-            .find_map(|state| Some((state, state.worker(**id)?)));
+            .find_map(|state| Some((state, state.worker(*id)?)));
         known.is_some_and(|(state, worker)| state.attached(worker).all(|at| at.node == here))
     });
-    (attached.len() as u64, only.count() as u64)
+    attached
 }
 
 #[cfg(test)]

@@ -14,6 +14,9 @@ pub enum Error {
     /// The node can't start or continue. The message says what to do.
     #[error("{0}")]
     Start(String),
+    /// A reload can't make this change.
+    #[error("{0}")]
+    NeedsRestart(String),
     /// An operator has removed the node. That is no failure, so that a supervisor does not restart it.
     #[error("{0}")]
     Removed(String),
@@ -30,7 +33,7 @@ impl Error {
         match self {
             Error::Removed(_) => 0,
             Error::Config(_) => EXIT_CONFIG,
-            Error::Start(_) | Error::Storage(_) => 1,
+            Error::Start(_) | Error::NeedsRestart(_) | Error::Storage(_) => 1,
         }
     }
 }

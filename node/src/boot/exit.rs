@@ -2,8 +2,8 @@
 //! bootstrap of its cluster. Each function returns when the node may stop, after a drain if it needs one.
 
 use super::parts::Parts;
+use super::stops::Stops;
 use pontoon_net::drain::Stage;
-use pontoon_net::shutdown::Signals;
 use pontoon_net::{clock, tasks};
 use pontoon_peer::Peers;
 use pontoon_raft::cluster::Cluster;
@@ -50,17 +50,13 @@ pub(super) async fn second_cluster(peers: &Peers, cluster: &Cluster) -> String {
 
 /// SIGTERM drains, and a second one stops immediately. SIGINT is equivalent (O-DRN-1). A node that an operator has
 /// already drained exits on the first signal.
-pub(super) async fn drain_on_signal(parts: &Parts) {
-    let Ok(mut signals) = Signals::new() else {
-        tracing::error!("cannot install signal handlers: this node will not drain on SIGTERM");
-        return std::future::pending().await;
-    };
-    signals.recv().await;
+pub(super) async fn drain_on_signal(parts: &Parts, stops: &mut Stops) {
+    stops.next().await;
     // A drained node may have started to relay new tunnels.
     if !(parts.drain.is_drained() && parts.drain.work().is_idle()) {
         tokio::select! {
             () = drain_for_restart(parts) => {}
-            () = signals.recv() => tracing::info!("second shutdown signal received: stopping immediately"),
+            () = stops.next() => tracing::info!("second shutdown signal received: stopping immediately"),
         }
     }
     parts.drain.stages().enter(Stage::Stopped);

@@ -1,5 +1,6 @@
 //! Collects the node's state for the ops port: readiness, Raft groups, workers, versions and disk usage.
 
+use super::binary::Binary;
 use super::parts::Parts;
 use super::{client_probes, old_format, resources, warnings};
 use crate::ops::Sources;
@@ -109,12 +110,19 @@ pub(super) fn switch(parts: &Parts, draining: Draining) -> DrainControl {
     let activity = parts.activity.clone();
     let in_flight = parts.in_flight.clone();
     let upgrade = parts.upgrade;
+    let binary = parts.binary.clone();
+    let retired = parts.retired.clone();
+    let reloading = parts.reloading.clone();
     parts.drain.switch(move |drain| {
         let is_waiting = drain.stopping || drain.stage() == node_state::Stage::Draining;
         let disk = disk_trouble(&cluster);
         let probes = probes.borrow().clone();
+        let reloading = reloading.load(Ordering::Acquire);
         let mut state = NodeState {
-            ready: ready(),
+            // Clients wait for a successor that is still starting.
+            ready: ready() || reloading,
+            reloading,
+            processes: retired.describe(),
             users: if is_waiting {
                 in_flight.users()
             } else {
@@ -142,6 +150,7 @@ pub(super) fn switch(parts: &Parts, draining: Draining) -> DrainControl {
                 .collect(),
             ..drain
         };
+        state.notes.extend(binary.as_ref().and_then(Binary::note));
         add_group(&mut state, cluster.catalog());
         for (_, group) in cluster.regions() {
             add_group(&mut state, &group);
@@ -207,6 +216,15 @@ pub(super) fn ready(
     let facts = facts(parts, draining, false);
     let readiness = parts.readiness.clone();
     move || readiness.evaluate(&facts()).ready
+}
+
+/// The reasons why it is not.
+pub(super) fn why_not_ready(parts: &Parts) -> String {
+    parts
+        .readiness
+        .evaluate(&facts(parts, parts.drain.stages().listener(), false)())
+        .why_not
+        .join("; ")
 }
 
 /// The inputs of the readiness check. `counted` adds worker and session counts, which requires a scan of each

@@ -1,4 +1,4 @@
-//! Starts and stops a node. `command` reads the configuration, and `node` is the sequence from there to the exit.
+//! Starts and stops a node. `command` loads the configuration by its `options`, and `node` is the sequence from there to the exit.
 //!
 //! `listeners` binds the ports before anything is opened, so that a wrong configuration damages nothing. `joining` gives a new
 //! data directory its number, `wiring` connects the `parts`, `registration` maintains the catalog's record of this node, and
@@ -6,9 +6,12 @@
 //! one of the reasons in `exit` and `lost_disk`. `lost_sessions` recovers the directory of a cluster's only node, and [`recovery`]
 //! is a command for a stopped node. `isolation` and `absences` decide when clients should use another region, and `freshness` and
 //! `old_format` when this node must reject them. `upgrade` keeps a rollback possible.
+//!
+//! `reload` replaces the process with the installed `binary`. The new one serves the `retired` ones, and counts `stops` once.
 
 mod absences;
 mod addresses;
+mod binary;
 mod client_probes;
 mod clients;
 mod command;
@@ -29,17 +32,24 @@ mod lost_sessions;
 mod memory;
 mod node;
 mod old_format;
+mod options;
 mod parts;
 pub mod recovery;
 mod registration;
+mod reload;
 mod removal;
 mod replicas;
 mod resources;
+mod retired;
 mod revocations;
+mod stops;
 mod upgrade;
 mod warnings;
 mod wiring;
 
-pub use command::{Options, run};
+pub use command::run;
 pub use error::Error;
 pub use node::{StartGroups, serve};
+pub use options::Options;
+pub use reload::Retiring;
+pub use reload::parent::resume as run_parent;

@@ -5,8 +5,9 @@
 //! another node has a newer catalog.
 
 use super::addresses;
-use super::command::{self, layers, open_tls, read_config};
+use super::command::open_tls;
 use super::error::Error;
+use super::options::{self, Loaded};
 use crate::config::{Config, ConfigError};
 use pontoon_ctl::exit::{Code, CommandError};
 use pontoon_net::clock;
@@ -89,7 +90,8 @@ pub async fn run(options: Options) -> Result<String, CommandError> {
 
 /// Reads the configuration and the data directory, and finds the other nodes.
 async fn open(options: Options) -> Result<(Config, Survivor, Peers), CommandError> {
-    let node = command::Options {
+    let node = options::Options {
+        successor: false,
         config: options.config,
         set: options.set,
         insecure: options.insecure,
@@ -102,8 +104,7 @@ async fn open(options: Options) -> Result<(Config, Survivor, Peers), CommandErro
         let error = Error::from(error);
         CommandError::new(Code::of(error.exit_code()), error.to_string())
     };
-    let layers = layers(&node).map_err(of_config)?;
-    let config = read_config(&layers).map_err(of_config)?;
+    let Loaded { layers, config, .. } = options::load(&node, None).map_err(of_config)?;
     let tls = open_tls(&config).map_err(|error| of_config(layers.locate(error)))?;
     if !config.dns.servers.is_empty() {
         pontoon_net::discovery::set_servers(&config.dns.servers);

@@ -11,6 +11,8 @@ const RECHECK_DELAY: Duration = Duration::from_secs(1);
 /// Checks the calls after each change of the catalog. Never returns.
 pub(super) async fn abort_calls(cluster: Cluster, calls: Arc<InFlight>) {
     let mut changed = cluster.catalog().changed();
+    // A key may have been revoked during a reload.
+    changed.mark_changed();
     let check = || {
         let count = calls.end_revoked(&cluster.catalog().state());
         if count > 0 {

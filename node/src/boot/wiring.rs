@@ -3,8 +3,9 @@
 use super::drain::{self, DrainHandle, Work};
 use super::error::Error;
 use super::freshness::Freshness;
-use super::listeners::Listeners;
-use super::parts::{Clients, Parts};
+use super::listeners::{Listeners, Sockets};
+use super::parts::{Clients, Parts, Servers};
+use super::reload::Inheritance;
 use super::replicas::Replicas;
 use super::upgrade::Upgrade;
 use super::{clients, diagnosis, dns, facts, joining, key_uses, memory, old_format};
@@ -20,10 +21,10 @@ use pontoon_health::{Activity, Health};
 use pontoon_net::cores::Cores;
 use pontoon_net::descriptors;
 use pontoon_net::tasks::{self, Kind};
-use pontoon_net::tls::accept::{ClientAuth, Port};
+use pontoon_net::tls::accept::{ClientAuth, Incoming, Port};
 use pontoon_peer::Peers;
 use pontoon_proto::cluster::shown;
-use pontoon_proxy::{Counters, Limits, LogLimiter};
+use pontoon_proxy::{Active, Counters, Limits, LogLimiter, Registry};
 use pontoon_scheduler::{Balancer, Limiter, Sessions};
 use pontoon_tunnel::{Identity, Metrics, Upstream, WorkerPort};
 
@@ -111,7 +112,7 @@ impl Parts {
         let usage = activity.traffic.daily.clone();
         usage.start(&config.data_dir);
         let sessions = Sessions::start(
-            upstream,
+            upstream.clone(),
             limiter,
             usage,
             &config.region,
@@ -153,20 +154,48 @@ impl Parts {
             waits: Waits::default(),
             replicas,
             authority,
+            upstream,
+            binary: None,
+            sockets: Sockets::default(),
+            retired: Arc::default(),
+            reloading: Arc::default(),
+            is_active: CancellationToken::new(),
         }
     }
 
     /// Starts serving on every port. The peer and ops ports come first, for the Raft groups and for readiness probes.
     ///
     /// # Errors
-    /// If a listener's local address can't be read.
+    /// If a listener's local address can't be read, or the channel of a retired process can't be used.
     pub(super) fn serve(
         &self,
-        listeners: Listeners,
+        (listeners, mut incoming, socket): (Listeners, Incoming, Option<pontoon_admin::Socket>),
         cores: Cores,
+        inheritance: Option<&mut Inheritance>,
         stop: &CancellationToken,
-    ) -> Result<(), Error> {
+    ) -> Result<Servers, Error> {
         let draining = self.drain.stages().listener();
+        let active = Active {
+            cx: Arc::new(self.context(inheritance.as_deref())),
+            balancer: self.balancer.clone(),
+            cores: cores.clone(),
+            draining: draining.clone(),
+        };
+        if let Some(Inheritance {
+            snapshot, channels, ..
+        }) = inheritance
+        {
+            self.retired
+                .adopt(
+                    active.clone(),
+                    &self.port,
+                    snapshot,
+                    std::mem::take(channels),
+                )
+                .map_err(|error| {
+                    Error::Start(format!("cannot reach a retired process: {error}"))
+                })?;
+        }
         let switch = facts::switch(self, draining.clone());
         let port = self.port.clone();
         let pass: pontoon_peer::PassHandler = Arc::new(move |worker, message, confirm| {
@@ -223,7 +252,6 @@ impl Parts {
             switch: switch.clone(),
         };
         let cluster = self.cluster.clone();
-        let mut incoming = listeners.peer;
         let stopped = stop.clone();
         tasks::spawn(Kind::Critical, "peer port", async move {
             pontoon_peer::serve(&mut incoming, peers, Some(cluster), handlers, stopped).await;
@@ -232,7 +260,7 @@ impl Parts {
             .allow_clear_text(self.config.clear_sidecars);
         let questions = dns::serve(self, listeners.dns, draining.clone());
         let sessions = self.sessions.clone();
-        let link_base = clients::link_base(&self.config);
+
         let (to_worker_port, shared) = tokio::sync::mpsc::channel(SHARED_MAX);
         if self.config.acme.is_some() {
             pontoon_acme::protect(&self.config.data_dir);
@@ -257,7 +285,7 @@ impl Parts {
                 Arc::new(move |cluster| dns.iter().for_each(|dns| dns.describe(cluster)))
             },
             frontend: self.clients.frontend.clone(),
-            link_base: link_base.clone(),
+            link_base: clients::link_base(&self.config),
             cluster: self.cluster.clone(),
             peers: self.peers.clone(),
             activity: self.activity.clone(),
@@ -280,11 +308,15 @@ impl Parts {
         let console = Console::new(operators.clone(), self.config.on_loopback);
         let sources = facts::sources(self, draining.clone(), &switch, questions, console);
         told.get_or_init(|| sources.clone());
-        tasks::spawn(
-            Kind::Critical,
-            "ops port",
-            ops::serve(listeners.ops, self.config.ops_proxies.clone(), sources),
-        );
+        let accepts_operators = stop.child_token();
+        let ops = accepts_operators
+            .clone()
+            .run_until_cancelled_owned(ops::serve(
+                listeners.ops,
+                self.config.ops_proxies.clone(),
+                sources,
+            ));
+        self.spawn_when_active("ops port", ops.map(drop));
         let worker_port = pontoon_tunnel::serve_worker_port(
             listeners.worker,
             shared,
@@ -292,19 +324,45 @@ impl Parts {
             self.config.listen.worker_bbr,
             self.port.clone(),
         );
-        cores.with_sidecars(|| tasks::spawn_boxed(Kind::Critical, "worker port", worker_port));
+        // A successor would reject sidecars until its groups have leaders.
+        cores.with_sidecars(|| self.spawn_when_active("worker port", worker_port));
         if let Some(webhook) = self.config.webhook.clone() {
             let telling = webhook.run(self.cluster.clone(), facts::versions(self));
-            tasks::spawn(Kind::Critical, "webhook", telling);
+            self.spawn_when_active("webhook", telling);
         }
-        let socket = pontoon_admin::Socket::bind(&self.config.data_dir);
-        let admin = pontoon_admin::serve(listeners.admin, socket, operators, stop.clone());
-        tasks::spawn(Kind::Critical, "admin port", async move {
+
+        let admin = pontoon_admin::serve(
+            listeners.admin,
+            socket,
+            operators,
+            accepts_operators.clone(),
+        );
+        let admin = self.spawn_when_active("admin port", async move {
             if let Err(error) = admin.await {
                 tracing::error!(%error, "the admin listener failed");
             }
         });
-        let context = pontoon_proxy::Context {
+        let clients =
+            clients::ClientPorts::new(self, listeners.client, listeners.client_tls, cores)
+                .map_err(|error| Error::Start(format!("a client listener failed: {error}")))?;
+        let listening = self.listening.clone();
+        self.spawn_when_active(
+            "client port",
+            clients.serve(active.cx.clone(), draining, listening),
+        );
+        Ok(Servers {
+            active,
+            operators: accepts_operators,
+            admin,
+        })
+    }
+
+    fn context(&self, inheritance: Option<&Inheritance>) -> pontoon_proxy::Context<Sessions> {
+        let registry = inheritance.map_or_else(Registry::first, |inherited| {
+            Registry::successor(inherited.snapshot.next_connection)
+        });
+        pontoon_proxy::Context {
+            registry,
             catalog: Arc::new(self.replicas.clone()),
             tls: self.peers.tls().cloned(),
             tokens: Tokens::new(self.config.clear_text),
@@ -312,7 +370,7 @@ impl Parts {
             sessions: self.sessions.clone(),
             balancer: Arc::new(self.balancer.clone()),
             in_flight: self.in_flight.clone(),
-            absences: super::absences::watch(self, draining.clone()),
+            absences: super::absences::watch(self, self.drain.stages().listener()),
             installer: self.config.clients.installer.then(|| {
                 let url = self.config.public_addresses().url;
                 pontoon_proxy::Installer::new(&url, self.config.clients.installer_dir.clone())
@@ -329,18 +387,11 @@ impl Parts {
             },
             balancers: self.config.balancers.clone(),
             function_domain: self.config.clients.function_domain.clone(),
-            link_base,
+            link_base: clients::link_base(&self.config),
             bootstrap: self.config.admin_token_sha256,
             buffers: pontoon_proxy::BufferBudget::new(self.config.limits.buffer_bytes as usize),
             forwards_address: self.config.clients.forward_client_address,
-        };
-        let clients =
-            clients::ClientPorts::new(self, listeners.client, listeners.client_tls, cores)
-                .map_err(|error| Error::Start(format!("a client listener failed: {error}")))?;
-        let listening = self.listening.clone();
-        let serving = clients.serve(Arc::new(context), draining, listening);
-        tasks::spawn(Kind::Critical, "client port", serving);
-        Ok(())
+        }
     }
 
     fn limits(&self) -> Limits {
@@ -400,18 +451,15 @@ fn count(
     let sessions = sessions.clone();
     let counters = counters.clone();
     let metrics = metrics.clone();
-    Arc::new(move || {
-        let (sidecars, sidecars_only_here) = drain::count_sidecars(&cluster, &port);
-        Work {
-            calls: (counters.calls.get()).saturating_sub(counters.silent_calls.get()),
-            connections: counters.connections.get(),
-            new_connections: counters.new_connections.get(),
-            sessions: sessions.count() as u64,
-            tunnels: metrics.worker_connections_active.get(),
-            relays: metrics.relays_active.get(),
-            groups_led: cluster.groups_led() as u64,
-            sidecars,
-            sidecars_only_here,
-        }
+    Arc::new(move || Work {
+        calls: (counters.calls.get()).saturating_sub(counters.silent_calls.get()),
+        connections: counters.connections.get(),
+        new_connections: counters.new_connections.get(),
+        sessions: sessions.count() as u64,
+        tunnels: metrics.worker_connections_active.get(),
+        relays: metrics.relays_active.get(),
+        groups_led: cluster.groups_led() as u64,
+        sidecars: port.sidecars.workers().len() as u64,
+        sidecars_only_here: drain::sidecars_only_here(&cluster, &port).len() as u64,
     })
 }

@@ -145,7 +145,7 @@ pub fn main() -> ExitCode {
     });
     pontoon_net::log::flush();
     match result {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(code) => ExitCode::from(code),
         Err(failure) => {
             // If the output is closed, the exit code still reports the failure.
             let _ = std::io::stdout().write_all(failure.output.as_bytes());
@@ -173,13 +173,21 @@ fn runtime(command: &Command) -> std::io::Result<Runtime> {
     pontoon_net::cores::runtime(threads).build()
 }
 
-fn run(command: Command) -> Result<(), CommandError> {
+/// Returns the exit code.
+fn run(command: Command) -> Result<u8, CommandError> {
     #[cfg(unix)]
     pontoon_raft::wakes::begin();
     let runtime = runtime(&command).map_err(|error| {
         CommandError::new(Code::Other, format!("cannot start threads: {error}"))
     })?;
-    runtime.block_on(async {
+    if let Command::Node(Node {
+        command: None,
+        run: Some(options),
+    }) = command
+    {
+        return system::node(runtime, options);
+    }
+    let ended = runtime.block_on(async {
         match command {
             Command::Call(options) => demo::call::run(options).await.map_err(|error| {
                 let code = match error {
@@ -208,13 +216,9 @@ fn run(command: Command) -> Result<(), CommandError> {
                 NodeCommand::Verb(verb) => members::node(verb).await?,
                 NodeCommand::RecoverCatalog(options) => system::recover_catalog(options).await?,
             }),
-            Command::Node(Node { run, .. }) => {
-                let options = run.ok_or_else(|| {
-                    let hint = "missing arguments: use `pontoon node --config FILE` to run a node, or `pontoon node \
-                         list` to list nodes";
-                    CommandError::new(Code::Usage, hint)
-                })?;
-                system::node(options).await
+            Command::Node(_) => {
+                let hint = "missing arguments: use `pontoon node --config FILE` to run a node, or `pontoon node list` to list nodes";
+                Err(CommandError::new(Code::Usage, hint))
             }
             Command::Init(options) => print(&system::init(options).await?),
             Command::Noun(noun) => print(&verbs::run(noun).await?),
@@ -223,7 +227,8 @@ fn run(command: Command) -> Result<(), CommandError> {
             // Handled in `main`.
             Command::Internal(_) => Ok(()),
         }
-    })
+    });
+    ended.map(|()| 0)
 }
 
 /// Prints a result. A closed pipe (`| head`) is not an error.

@@ -5,9 +5,12 @@ pub(super) use crate::boot::recovery::{Options as RecoveryOptions, run as recove
 pub(super) use pontoon_ctl::init::{Options as InitOptions, run as init};
 pub(super) use pontoon_dev::cluster::Options as DevOptions;
 
+use crate::boot::Error;
 use pontoon_ctl::exit::{Code, CommandError};
 use pontoon_sidecar as sidecar;
 use std::process::ExitCode;
+use std::time::Duration;
+use tokio::runtime::Runtime;
 
 // The commands that only Pontoon itself starts.
 #[derive(clap::Subcommand, Debug)]
@@ -18,6 +21,13 @@ pub(super) enum Internal {
     /// Execute a command that is killed when its parent exits
     #[command(hide = true)]
     Leashed(Child),
+    /// Forward signals to a node's active process, and exit with it
+    #[command(hide = true)]
+    NodeParent {
+        active: i32,
+        #[arg(long)]
+        exit_with_stdin: bool,
+    },
 }
 
 /// A command, and the process that it must not outlive.
@@ -33,6 +43,20 @@ impl Internal {
     pub(super) fn run(&self) -> Result<ExitCode, (u8, String)> {
         match self {
             Self::Leashed(child) => Err(sidecar::exec_with_parent(child.parent, &child.command)),
+            Self::NodeParent {
+                active,
+                exit_with_stdin,
+            } => {
+                let ended = pontoon_net::cores::runtime(1).build().and_then(|runtime| {
+                    runtime.block_on(crate::boot::run_parent(*active, *exit_with_stdin))
+                });
+                ended.map(ExitCode::from).map_err(|error| {
+                    (
+                        71,
+                        format!("cannot supervise the node's processes: {error}"),
+                    )
+                })
+            }
             Self::Supervise(child) => {
                 let supervised = pontoon_net::cores::runtime(1).build().and_then(|runtime| {
                     runtime.block_on(sidecar::supervise(child.parent, &child.command))
@@ -46,11 +70,28 @@ impl Internal {
     }
 }
 
-pub(super) async fn node(options: NodeOptions) -> Result<(), CommandError> {
-    match crate::boot::run(options).await {
+/// How long a retiring process waits for its blocking tasks. Some write to the data directory, and others may hang in a name lookup.
+const BLOCKING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Runs a node on `runtime`, and returns its exit code.
+pub(super) fn node(runtime: Runtime, options: NodeOptions) -> Result<u8, CommandError> {
+    let ended = runtime
+        .block_on(crate::boot::run(options))
+        .and_then(|retiring| {
+            let Some(retiring) = retiring else {
+                return Ok(0);
+            };
+            // This ends every task that acts for the node. Connections and their tunnels run on other threads.
+            runtime.shutdown_timeout(BLOCKING_TIMEOUT);
+            let runtime = pontoon_net::cores::runtime(1)
+                .build()
+                .map_err(|error| Error::Start(format!("cannot start threads: {error}")))?;
+            runtime.block_on(retiring.run())
+        });
+    match ended {
         Err(error) if error.exit_code() == 0 => {
             pontoon_net::log::print(format_args!("pontoon: {error}"));
-            Ok(())
+            Ok(0)
         }
         ended => {
             ended.map_err(|error| CommandError::new(Code::of(error.exit_code()), error.to_string()))

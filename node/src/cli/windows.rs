@@ -4,7 +4,7 @@ pub(super) use {
     Ignored as DevOptions, Ignored as InitOptions, Ignored as NodeOptions,
     Ignored as RecoveryOptions,
 };
-pub(super) use {init as recover_catalog, reject as dev, reject as node};
+pub(super) use {init as recover_catalog, reject as dev};
 
 use pontoon_ctl::exit::{Code, CommandError};
 use std::process::ExitCode;
@@ -38,4 +38,11 @@ pub(super) async fn reject<T>(_options: Ignored) -> Result<T, CommandError> {
 
 pub(super) async fn init(options: Ignored) -> Result<String, CommandError> {
     reject(options).await
+}
+
+pub(super) fn node(
+    runtime: tokio::runtime::Runtime,
+    options: NodeOptions,
+) -> Result<u8, CommandError> {
+    runtime.block_on(reject(options)).map(|()| 0)
 }

@@ -102,6 +102,13 @@ impl Layers {
         self.set(key, value, Origin::Flag(name))
     }
 
+    /// The value of a dotted key, if any layer sets it.
+    pub fn value(&self, key: &str) -> Option<&Value> {
+        let mut parts = key.split('.');
+        let first = self.table.get(parts.next()?)?;
+        parts.try_fold(first, Value::get)
+    }
+
     fn set(&mut self, key: &str, value: &str, origin: Origin) -> Result<(), ConfigError> {
         let value = value
             .parse::<Value>()

@@ -48,6 +48,9 @@ const DNS_NOTICE_MARGIN: Duration = Duration::from_secs(3);
 /// The upper limit of the default drain notice, which waits for DNS caches to expire.
 const DNS_NOTICE_MAX: Duration = Duration::from_secs(15);
 
+/// The keys that a reload can't change, because they identify the node.
+pub const RESTART_KEYS: [&str; 4] = ["name", "region", "data_dir", "cluster.name"];
+
 /// A validated configuration.
 #[derive(Clone, Debug)]
 pub struct Config {

@@ -46,6 +46,8 @@ fn o_acm_1_o_acm_2_o_acm_4_o_adm_1_o_ins_1_k_con_12_three_lines_serve_clients_th
             "status 403: the worker token is invalid",
             "the node has no binary for linux-riscv64",
             "download with a client key: 404, with a wrong one: 403",
+            "The node runs ",
+            r#"after the reload: streamed: {"told": "Hi""#,
             r#"link: "id":"org/parrot""#,
             "healthy: 3 nodes",
             r#"after the renewal: streamed: {"told": "Hi""#,

@@ -101,8 +101,14 @@ impl Settings {
     /// Writes the file and starts the node; `label` names its log.
     #[track_caller]
     pub fn start(&self, label: &str, folder: &Path) -> Member {
+        self.start_with(binary().as_ref(), label, folder)
+    }
+
+    /// As [`Self::start`], with the binary at this path.
+    #[track_caller]
+    pub fn start_with(&self, program: &Path, label: &str, folder: &Path) -> Member {
         let path = self.write(label, folder);
-        let mut command = Command::new(binary());
+        let mut command = Command::new(program);
         command
             .args(["node", "--exit-with-stdin", "--config"])
             .arg(&path);

@@ -39,3 +39,8 @@ pub fn within<T>(bound: Duration, mut look: impl FnMut() -> Option<T>) -> Option
 pub fn emulate_delay(span: Duration) {
     std::thread::sleep(span);
 }
+
+/// Paces an emulated client or server. Never use it to wait for an event.
+pub async fn pace(span: Duration) {
+    tokio::time::sleep(span).await;
+}

@@ -13,8 +13,8 @@ mod upstream;
 pub use history::{ClientConnection, End as SessionEnd, PastConnection};
 pub use metrics::{Metrics, OPENS_REFUSED};
 pub use port::{
-    DialFor, Directories, Grant, Identity, KeyRejection, NoResponse, WorkerPort, binding,
-    retire_models, serve as serve_worker_port,
+    DialFor, Directories, Grant, Identity, KeyRejection, NoResponse, RetiredTunnels, WorkerPort,
+    binding, retire_models, serve as serve_worker_port,
 };
 pub use tunnel::{
     CallKind, Credit, Hold, Lease, Overrides, StreamPermit, Target, Transport, Tunnel, TunnelError,

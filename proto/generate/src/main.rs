@@ -15,10 +15,11 @@ use std::process::Command;
 use std::{fs, io};
 
 /// For each protocol: its module name, its `.proto` file, and the module's doc comment.
-const PROTOCOLS: [(&str, &str, &str); 5] = [
+const PROTOCOLS: [(&str, &str, &str); 6] = [
     ("admin", "pontoon/admin/v1/admin.proto", "The admin API, `pontoon.admin.v1`."),
     ("peer", "pontoon/peer/v1/peer.proto", "What nodes say to each other, `pontoon.peer.v1`."),
     ("worker", "pontoon/worker/v1/worker.proto", "The control stream between sidecar and node, `pontoon.worker.v1`."),
+    ("reload", "pontoon/reload/v1/reload.proto", "The messages between the processes of one node, `pontoon.reload.v1`."),
     ("inference", "inference.proto", "The open inference protocol that the demo worker speaks, `inference`."),
     ("nvcf", "nvcf.proto", "The authorization call of NVIDIA Cloud Functions, `nvcf`."),
 ];
@@ -56,8 +57,8 @@ let code = fs::read(&target)?;
         fs::write(out.join(format!("{name}.sha256")), format!("{}  {file}\n{}  {name}.rs\n", hash(&protocol), hash(&code)))?;
         match name {
             "inference" => fs::write(out.join("inference.bin"), descriptors.encode_to_vec())?,
-            // Nodes call it, and never serve it.
-            "nvcf" => {}
+            // Nodes serve neither of them.
+            "nvcf" | "reload" => {}
             _ => own.file.extend(descriptors.file),
         }
     }

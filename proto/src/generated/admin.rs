@@ -379,6 +379,34 @@ pub struct Node {
     /// It runs a DNS server.
     #[prost(bool, tag = "31")]
     pub serves_dns: bool,
+    /// Its processes, while it has a retired one.
+    #[prost(message, repeated, tag = "32")]
+    pub processes: ::prost::alloc::vec::Vec<NodeProcess>,
+}
+/// One process of a node that was reloaded.
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeProcess {
+    /// Its process id.
+    #[prost(uint32, tag = "1")]
+    pub pid: u32,
+    /// `active`, `retired`, or `retired, parent` for the first process, whose exit ends all others.
+    #[prost(string, tag = "2")]
+    pub role: ::prost::alloc::string::String,
+    /// Its version and commit.
+    #[prost(string, tag = "3")]
+    pub build: ::prost::alloc::string::String,
+    /// Its client connections.
+    #[prost(uint64, tag = "4")]
+    pub connections: u64,
+    /// The calls in flight that depend on it.
+    #[prost(uint64, tag = "5")]
+    pub calls: u64,
+    /// The users of those calls, at most 20.
+    #[prost(string, repeated, tag = "6")]
+    pub users: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// For a retired one: the time until its deadline.
+    #[prost(uint64, tag = "7")]
+    pub left_ms: u64,
 }
 /// Selects the node to remove.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -4,4 +4,5 @@ pub mod admin;
 pub mod inference;
 pub mod nvcf;
 pub mod peer;
+pub mod reload;
 pub mod worker;

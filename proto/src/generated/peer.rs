@@ -846,6 +846,12 @@ pub struct NodeState {
     /// Unset until it has joined the cluster, and before 0.9.0.
     #[prost(message, optional, tag = "33")]
     pub upgrade: ::core::option::Option<Upgrade>,
+    /// Its process is being replaced, so it may miss some pings.
+    #[prost(bool, tag = "34")]
+    pub reloading: bool,
+    /// Its processes, while it has a retired one.
+    #[prost(message, repeated, tag = "35")]
+    pub processes: ::prost::alloc::vec::Vec<Process>,
 }
 /// Nested message and enum types in `NodeState`.
 pub mod node_state {
@@ -886,6 +892,31 @@ pub mod node_state {
             }
         }
     }
+}
+/// One process of a node that was reloaded.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Process {
+    /// Its process id.
+    #[prost(uint32, tag = "1")]
+    pub pid: u32,
+    /// active or retired
+    #[prost(string, tag = "2")]
+    pub role: ::prost::alloc::string::String,
+    /// Its version and commit.
+    #[prost(string, tag = "3")]
+    pub build: ::prost::alloc::string::String,
+    /// Its client connections.
+    #[prost(uint64, tag = "4")]
+    pub connections: u64,
+    /// The calls in flight that depend on it.
+    #[prost(uint64, tag = "5")]
+    pub calls: u64,
+    /// The users of those calls, at most 20.
+    #[prost(string, repeated, tag = "6")]
+    pub users: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// For a retired one: the time until its deadline.
+    #[prost(uint64, tag = "7")]
+    pub left_ms: u64,
 }
 /// A node's part in the decision to raise the stored format.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -104,7 +104,11 @@ impl Snapshots {
     /// A new temporary file, for a snapshot that is being written or received.
     pub fn temporary_file(&self) -> SnapshotFile {
         let number = NEXT_TEMPORARY.fetch_add(1, Ordering::Relaxed);
-        self.file(self.dir.join(format!("{number}.tmp")))
+        // After a reload, the old process may still be writing one.
+        self.file(
+            self.dir
+                .join(format!("{}-{number}.tmp", std::process::id())),
+        )
     }
 
     /// Makes a complete file, up to `index`, the current snapshot, and removes the older ones.

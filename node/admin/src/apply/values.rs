@@ -1,4 +1,4 @@
-//! Formats values and durations as TOML, for catalog files.
+//! Formats values as TOML, for catalog files.
 
 use serde_json::Value;
 
@@ -36,20 +36,5 @@ impl Fields {
             .iter()
             .find(|(name, _)| *name == key)
             .map_or("", |(_, value)| value)
-    }
-}
-
-/// Milliseconds in the largest unit that divides them.
-pub(super) fn duration(ms: u64) -> String {
-    let units = [
-        (86_400_000, "d"),
-        (3_600_000, "h"),
-        (60_000, "m"),
-        (1_000, "s"),
-    ];
-    match units.into_iter().find(|(unit, _)| ms.is_multiple_of(*unit)) {
-        _ if ms == 0 => "0s".to_owned(),
-        Some((unit, name)) => format!("{}{name}", ms / unit),
-        None => format!("{ms}ms"),
     }
 }

@@ -1,7 +1,7 @@
 //! Converts between a [`VersionSpec`] and its keys in a catalog file.
 
 use super::table::{self, Place, Table};
-use super::values::{self, Fields};
+use super::values::Fields;
 use crate::version_settings::{AUTO, from_message, to_message};
 use pontoon_proto::admin as pb;
 use pontoon_proto::head::AFFINITY;
@@ -182,7 +182,8 @@ fn duration(
     least: Duration,
     most: Duration,
 ) -> Option<u64> {
-    let [from, to] = [least, most].map(|limit| values::duration(limit.as_millis() as u64));
+    let [from, to] =
+        [least, most].map(|limit| pontoon_net::duration::show(limit.as_millis() as u64));
     let expected = format!(
         "a duration from \"{from}\" to \"{to}\": an integer and ms, s, m, h or d, in quotes"
     );
@@ -253,7 +254,11 @@ pub(super) fn show(spec: &VersionSpec, is_explicit: bool, fields: &mut Fields) {
         ("protect", policy.protect_ms, has_defaults.then_some(0)),
         ("grace", policy.grace_ms, Some(GRACE_MS)),
     ] {
-        fields.put(key, ms.filter(|_| ms != default).map(values::duration));
+        fields.put(
+            key,
+            ms.filter(|_| ms != default)
+                .map(pontoon_net::duration::show),
+        );
     }
     match &spec.regions {
         Regions::Any => {}

@@ -158,7 +158,7 @@ impl OwnFacts {
         let (limit_ms, cure) = if self.has_fixed_timing {
             (
                 FIXED_TIMING_MAX_MS,
-                "remove cluster.timing from all nodes, and restart them",
+                "remove cluster.timing from all nodes, and run `pontoon node reload` on each",
             )
         } else {
             (ROUND_TRIP_MAX_MS, "shorten the route between them")
@@ -183,7 +183,7 @@ impl OwnFacts {
             warning(
                 Kind::Setting,
                 format!("node {} would bootstrap a second cluster if it lost its data directory", self.name),
-                "add `bootstrap = false` under [cluster] in its configuration (cluster.bootstrap = false), and restart it",
+                "add `bootstrap = false` under [cluster] in its configuration (cluster.bootstrap = false), and run `pontoon node reload` there",
             )
         })
     }
@@ -206,7 +206,7 @@ impl OwnFacts {
                 format!(
                     "the stored format is held at {held} by node {name}, so features of format {FORMAT} are rejected"
                 ),
-                "once you need no rollback, remove cluster.max_format from its configuration, and restart it",
+                "once you need no rollback, remove cluster.max_format from its configuration, and run `pontoon node reload` there",
             )
         })
     }

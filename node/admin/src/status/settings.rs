@@ -181,7 +181,7 @@ fn advertised_cluster_host(
             "the cluster's name {name} is advertise.{key} at {nodes}, while other nodes advertise their own addresses"
         ),
         cure: format!(
-            "calls can take a detour through another node or region; advertise the node's own address there, with cluster.host = \"{name}\", and restart it"
+            "calls can take a detour through another node or region; advertise the node's own address there, with cluster.host = \"{name}\", and run `pontoon node reload`"
         ),
         kind: Kind::Setting.into(),
         subject: nodes,
@@ -240,7 +240,7 @@ fn disagreements(states: &[(&str, &NodeState)]) -> Vec<pb::Warning> {
             .collect();
         (groups.len() > 1).then(|| pb::Warning {
             what: format!("nodes disagree on {key}: {}", groups.join(" against ")),
-            cure: "give all nodes the same value, and restart those that you have changed"
+            cure: "give all nodes the same value, and run `pontoon node reload` on those that you have changed"
                 .to_owned(),
             kind: Kind::Setting.into(),
             subject: key.to_owned(),

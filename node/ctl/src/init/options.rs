@@ -53,7 +53,7 @@ pub struct Options {
     #[arg(long, value_name = "HOST", required_unless_present_any = ["restore", "public_ip", "function_domain", "from"])]
     host: Vec<String>,
     /// Address that the node advertises, also if it is behind NAT; --host is then the cluster's name. Other nodes use it too, unless
-    /// there is a --private-ip. Without --host, it changes the existing node in --dir, and restarts it
+    /// there is a --private-ip. Without --host, it changes the existing node in --dir, and reloads it
     #[arg(long, value_name = "IP")]
     pub(super) public_ip: Option<IpAddr>,
     /// Address on which the node listens for other nodes and operators, one for each --host [default: loopback for a single node,

@@ -32,7 +32,7 @@ pub(super) struct Flags {
     #[arg(long, value_name = "PATH", requires = "acme_directory")]
     acme_ca_file: Option<PathBuf>,
     /// Domain whose wildcard DNS record leads to the nodes. Each function gets a host below it, which links need. Without --host,
-    /// it changes the existing node in --dir, and restarts it
+    /// it changes the existing node in --dir, and reloads it
     #[arg(long, value_name = "DOMAIN")]
     pub(super) function_domain: Option<String>,
 }

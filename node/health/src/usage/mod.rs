@@ -16,7 +16,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -44,7 +44,8 @@ struct Inner {
     /// The totals that are not in a file yet, with their day. A write at midnight ends that day.
     pending: Mutex<Option<(u64, Table)>>,
     has_pending: Notify,
-    directory: OnceLock<PathBuf>,
+    /// Unset before the start, and in a retired process.
+    directory: Mutex<Option<PathBuf>>,
     /// Held during file access, so that a reader counts each call once.
     files: Mutex<()>,
 }
@@ -52,23 +53,38 @@ struct Inner {
 impl DailyUsage {
     /// Adds to a user's totals of today.
     pub fn add(&self, group: &Group, subject: &str, totals: &Totals) {
+        self.change(|table| table.add(group, subject, totals));
+    }
+
+    /// Adds the totals of a retired process.
+    pub fn add_rows(&self, rows: &UsageRows) {
+        self.change(|table| table.extend(&rows.rows, None));
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Table)) {
         let begin = || {
             self.0.has_pending.notify_one();
             (clock::unix_seconds() / DAY, Table::new(DAY_ROWS_MAX))
         };
-        self.0
-            .pending
-            .lock()
-            .get_or_insert_with(begin)
-            .1
-            .add(group, subject, totals);
+        change(&mut self.0.pending.lock().get_or_insert_with(begin).1);
+    }
+
+    /// Writes the pending totals for the last time. Later ones wait for [`Self::take_rows`].
+    pub async fn retire(&self) {
+        self.save().await;
+        let _files = self.0.files.lock();
+        self.0.directory.lock().take();
+    }
+
+    /// Takes the pending totals, if there are any.
+    pub fn take_rows(&self) -> Option<UsageRows> {
+        let (_, table) = self.0.pending.lock().take()?;
+        Some(UsageRows { rows: table.rows() })
     }
 
     /// Starts writing to this data directory.
     pub fn start(&self, data_directory: &Path) {
-        self.0
-            .directory
-            .get_or_init(|| data_directory.join("usage"));
+        *self.0.directory.lock() = Some(data_directory.join("usage"));
         let usage = self.clone();
         tasks::spawn(tasks::Kind::Critical, "usage", async move {
             loop {
@@ -103,9 +119,10 @@ impl DailyUsage {
 impl Inner {
     fn save(&self) -> io::Result<()> {
         let _files = self.files.lock();
-        let Some((directory, (day, mut table))) =
-            self.directory.get().zip(self.pending.lock().take())
-        else {
+        let Some(directory) = &self.directory.lock().clone() else {
+            return Ok(());
+        };
+        let Some((day, mut table)) = self.pending.lock().take() else {
             return Ok(());
         };
         let Err(error) = merge(directory, day, &table) else {
@@ -128,7 +145,8 @@ impl Inner {
         if let Some((_, table)) = pending.filter(|(day, _)| *day >= request.from_day) {
             sums.extend(&table.rows(), Some(request));
         }
-        if let Some(directory) = self.directory.get() {
+        let directory = self.directory.lock().clone();
+        if let Some(directory) = &directory {
             for day in (request.from_day.max(today.saturating_sub(DAYS_KEPT))..=today).rev() {
                 sums.extend(&load(&file_of(directory, day))?, Some(request));
             }

@@ -67,6 +67,16 @@ impl AcceptQueue {
             None => self.listener.accept().await,
         }
     }
+
+    /// Closes the listener, and returns the connections that wait here or in the kernel.
+    pub fn close(self) -> impl Iterator<Item = (TcpStream, SocketAddr)> {
+        let backlog = self.listener.backlog();
+        self.waiting
+            .items
+            .into_iter()
+            .map(|(_, accepted)| accepted)
+            .chain(backlog)
+    }
 }
 
 struct Waiting<T> {

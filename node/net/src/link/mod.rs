@@ -39,6 +39,9 @@ impl Io for tokio::io::DuplexStream {}
 
 impl Io for Stream {}
 
+#[cfg(unix)]
+impl Io for crate::socket::UnixStream {}
+
 /// One end of a new tunnel. It has no link until [`Driver::attach`].
 pub fn tunnel(side: Side) -> (Stream, Driver) {
     let shared = Arc::new(state::Shared::new(side));

@@ -9,9 +9,9 @@ pub use reset::ResetLatch;
 pub use tcp::{PeerMonitor, TcpListener, TcpStream, TcpTimeouts};
 
 pub use platform::{UnixStream, connect_unix};
+pub use tokio::net::{TcpListener as OsListener, TcpStream as OsStream, UdpSocket};
 #[cfg(unix)]
-pub use tokio::net::UnixListener;
-pub use tokio::net::{TcpStream as OsStream, UdpSocket};
+pub use tokio::net::{UnixDatagram, UnixListener};
 
 use crate::{clock, discovery, platform};
 use futures::StreamExt as _;

@@ -60,6 +60,14 @@ pub enum TcpListener {
 impl TcpListener {
     /// Binds an address. [`super::listen`] has errors for operators.
     pub fn bind(address: SocketAddr) -> io::Result<Self> {
+        Self::bind_with(address, |_| Ok(()))
+    }
+
+    /// As [`Self::bind`]. `prepare` sets further options before the bind.
+    pub fn bind_with(
+        address: SocketAddr,
+        prepare: impl FnOnce(SockRef<'_>) -> io::Result<()>,
+    ) -> io::Result<Self> {
         if let Some(network) = simulated::network() {
             return network.listen(address).map(Self::Simulated);
         }
@@ -71,7 +79,7 @@ impl TcpListener {
                     && error.raw_os_error()
                         == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error()) =>
             {
-                return Self::bind((Ipv4Addr::UNSPECIFIED, address.port()).into());
+                return Self::bind_with((Ipv4Addr::UNSPECIFIED, address.port()).into(), prepare);
             }
             socket => socket?,
         };
@@ -83,6 +91,7 @@ impl TcpListener {
         // Accepted connections inherit these options, which saves five system calls for each.
         socket.set_nodelay(true)?;
         set_keepalive(&socket, TcpTimeouts::ACCEPTED_KEEPALIVE)?;
+        prepare(SockRef::from(&socket))?;
         socket.bind(address)?;
         socket.listen(BACKLOG).map(Self::Os)
     }
@@ -104,6 +113,23 @@ impl TcpListener {
                 Ok((TcpStream::Simulated(stream), peer))
             }
         }
+    }
+
+    /// Accepts the connections that wait in the kernel, without waiting for more.
+    pub fn backlog(&self) -> Vec<(TcpStream, SocketAddr)> {
+        let Self::Os(listener) = self else {
+            return Vec::new();
+        };
+        // Tokio's `accept` would rely on the runtime having seen the socket's readiness.
+        let accept = |_| {
+            let (socket, peer) = SockRef::from(listener).accept().ok()?;
+            socket.set_nonblocking(true).ok()?;
+            Some((
+                os::TcpStream::from_std(socket.into()).ok()?.into(),
+                canonical(peer.as_socket()?),
+            ))
+        };
+        (0..=BACKLOG).map_while(accept).collect()
     }
 
     /// The bound address.

@@ -171,6 +171,11 @@ async fn fingerprints(paths: &[PathBuf]) -> Vec<Option<Fingerprint>> {
     found
 }
 
+/// Reloads the files immediately, as SIGHUP does. Returns the problem if they are unusable.
+pub async fn reload_now(source: &impl Reload) -> Option<Problem> {
+    read(source, None).await
+}
+
 /// Reloads the files, and returns the problem if they are unusable. It is not logged again if it equals `logged`.
 async fn read<R: Reload>(source: &R, logged: Option<Problem>) -> Option<Problem> {
     let reading = source.clone();

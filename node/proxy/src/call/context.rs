@@ -3,10 +3,11 @@
 
 use super::absences::Absences;
 use super::body::buffer_budget::BufferBudget;
-use super::in_flight::InFlight;
+use super::in_flight::{InFlight, Phase};
 use super::limits::Limits;
 use super::models::cache::LookupCache;
 use super::origin::Origin;
+use super::registry::Registry;
 use super::rewrite::forwarded;
 use super::rewrite::headers::CookiePolicy;
 use crate::proxies::Proxies;
@@ -40,6 +41,8 @@ pub struct Context<J: SessionService> {
     pub balancer: Arc<dyn Balance>,
     /// The calls that an operator can end.
     pub in_flight: Arc<InFlight>,
+    /// The client connections.
+    pub registry: Registry<J::Handle>,
     /// The periods whose connections should move to another region.
     pub absences: Arc<Absences>,
     /// Set with `clients.installer`.
@@ -80,11 +83,13 @@ impl<J: SessionService> Context<J> {
 
     /// Whether clients should use another node: this one's replicas are stale, or its certificate has expired.
     pub(super) fn is_unhealthy(&self) -> bool {
-        self.catalog.stale().is_some() || self.tls.as_ref().is_some_and(Tls::has_expired)
+        // A retired process's replicas and certificate are no longer those of the node.
+        !self.in_flight.has_reached(Phase::Retired)
+            && (self.catalog.stale().is_some() || self.tls.as_ref().is_some_and(Tls::has_expired))
     }
 
     /// Runs a lookup in this node's replica. `FunctionNotFound` is confirmed by a linearizable read (H-7).
-    pub(super) async fn in_catalog<T>(
+    pub(crate) async fn in_catalog<T>(
         &self,
         lookup: impl Fn(&Catalog) -> Result<T, Fault>,
     ) -> Result<T, Fault> {

@@ -9,6 +9,7 @@ use super::body::Body;
 use super::connection::Joining;
 use super::exchange::responder::Responder;
 use super::exchange::{End, Exchange};
+use super::in_flight::{Claim, Phase};
 use super::models::cache::Pull;
 use super::models::lookup::Candidate;
 use super::models::{EligibleWorkers, by_content};
@@ -92,6 +93,19 @@ impl<M: SessionHandle> Prepared<M> {
             others: narrowed.others,
         }
     }
+
+    fn claim(&self) -> Claim {
+        let has_session = match self.located.backend {
+            Backend::Opening(_) => return Claim::Opening,
+            Backend::Session(_) => true,
+            Backend::Stateless(_) => false,
+        };
+        Claim::Worker {
+            version: self.located.version,
+            has_session,
+            has_slot: !has_session && !self.request.unslotted,
+        }
+    }
 }
 
 /// The state of the forwarding, besides the exchange.
@@ -104,13 +118,14 @@ struct Forwarder<'a, 'p, J: SessionService> {
     is_authorization: bool,
 }
 
+/// `None` if the successor of this process must make the next attempt.
 pub(super) async fn run<J: SessionService>(
     call: &Call<'_, J>,
     exchange: &mut Exchange,
     draining: &mut Draining,
     progress: &mut Progress<'_>,
     prepared: &mut Prepared<J::Handle>,
-) -> Ending {
+) -> Option<Ending> {
     let mut forwarder = Forwarder {
         call,
         progress,
@@ -123,7 +138,7 @@ pub(super) async fn run<J: SessionService>(
         // When the node stops, the codec aborts all calls except those that have upgraded their connection.
         tokio::select! {
             biased;
-            ending = forward => Some(ending),
+            ending = forward => Some(ending?),
             () = draining.reached(Stage::Stopped), if leaves_codec => None,
         }
     };
@@ -132,6 +147,7 @@ pub(super) async fn run<J: SessionService>(
         && !matches!(&ending, Ending::Forwarded(end) if !exchange.was_cut(end))
     {
         held.current().mark_cut();
+        call.registration.report(|report| report.was_cut = true);
     }
     if let Ending::Forwarded(End::Whole(status)) = ending {
         if let (Eligible::WithModel(model), None) =
@@ -149,7 +165,7 @@ pub(super) async fn run<J: SessionService>(
         forwarder.note_authorization(exchange, prepared, status);
     }
     forwarder.end_session_if_due(prepared, &ending);
-    ending
+    Some(ending)
 }
 
 impl<J: SessionService> Forwarder<'_, '_, J> {
@@ -161,7 +177,7 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
         &mut self,
         exchange: &mut Exchange,
         prepared: &mut Prepared<J::Handle>,
-    ) -> Ending {
+    ) -> Option<Ending> {
         let is_stateless = matches!(prepared.located.backend, Backend::Stateless(_));
         let has_session_header = prepared
             .terms
@@ -177,18 +193,17 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
             if self.needs_grpc_port(prepared) {
                 prepared.request.kind = CallKind::Grpc;
                 prepared.located.stream = None;
-                tokio::select! {
-                    biased;
-                    stream = Box::pin(self.retry_stream(prepared, None)) => match stream {
-                        Ok(stream) => prepared.located.stream = Some(stream),
-                        Err(fault) => break fault,
-                    },
-                    () = exchange.client_leaves() => return Ending::LeftEarly,
+                match Box::pin(self.await_retry(exchange, prepared, None)).await {
+                    ControlFlow::Continue(Ok(stream)) => prepared.located.stream = Some(stream),
+                    ControlFlow::Continue(Err(fault)) => break fault,
+                    ControlFlow::Break(ending) => return ending,
                 }
             }
             let sent_to = prepared.located.id;
             let tunnel = prepared.located.stream.as_ref().map(WorkerStream::state);
-            self.call.registration.set_attempt(sent_to, tunnel);
+            self.call
+                .registration
+                .set_attempt(sent_to, prepared.claim(), tunnel);
             exchange.gate = (!is_stateless).then(|| self.call.connection.gate(sent_to));
             let end = match &prepared.located.backend {
                 Backend::Opening(open) => {
@@ -196,7 +211,7 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
                         .await
                     {
                         ControlFlow::Continue(end) => end,
-                        ControlFlow::Break(ending) => return ending,
+                        ControlFlow::Break(ending) => return Some(ending),
                     }
                 }
                 _ => {
@@ -208,10 +223,10 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
             let is_harmless = match end {
                 End::Failed { again } => again,
                 End::Unsendable(fault @ Fault::SessionNotFound) => {
-                    return self.reject(exchange, fault.into());
+                    return Some(self.reject(exchange, fault.into()));
                 }
                 End::Unsendable(fault) => break fault,
-                end => return Ending::Forwarded(end),
+                end => return Some(Ending::Forwarded(end)),
             };
             let attempt = FailedAttempt {
                 number: exchange.attempts,
@@ -228,37 +243,59 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
                     None
                 }
                 Decision::Refuse if exchange.responder.reset(Reason::REFUSED_STREAM) => {
-                    return Ending::Forwarded(End::WorkerReset(Reason::REFUSED_STREAM));
+                    return Some(Ending::Forwarded(End::WorkerReset(Reason::REFUSED_STREAM)));
                 }
                 Decision::Refuse | Decision::Fail => break exchange.last_fault(),
             };
             self.call.cx.counters.calls_retried.add();
             let failed_at = clock::now();
-            let stream = tokio::select! {
-                biased;
-                stream = Box::pin(self.retry_stream(prepared, unless_delivered)) => stream,
-                () = exchange.client_leaves() => return Ending::LeftEarly,
-            };
+            let stream =
+                match Box::pin(self.await_retry(exchange, prepared, unless_delivered)).await {
+                    ControlFlow::Continue(stream) => stream,
+                    ControlFlow::Break(ending) => return ending,
+                };
             self.progress.log.waited_again(failed_at.elapsed());
             match stream {
                 Ok(stream) => prepared.located.stream = Some(stream),
                 Err(fault @ Fault::DirectoryUnavailable) => break exchange.unless_delivered(fault),
                 // The session had ended before the call arrived.
                 Err(fault @ Fault::SessionNotFound) if exchange.was_rejected() => {
-                    return self.reject(exchange, fault.into());
+                    return Some(self.reject(exchange, fault.into()));
                 }
                 Err(_) => break exchange.last_fault(),
             }
         };
         if let Some(end) = Box::pin(exchange.send_first_response()).await {
-            return Ending::Forwarded(end);
+            return Some(Ending::Forwarded(end));
         }
         let fault = retry::final_fault(target(&prepared.located.backend, exchange), fault);
         let error = CallError {
             is_stateless,
             ..CallError::of(prepared.located.id, fault)
         };
-        self.reject(exchange, error)
+        Some(self.reject(exchange, error))
+    }
+
+    /// Waits for [`Self::retry_stream`]. Breaks if the client leaves, and with `None` if a reload takes the call over.
+    async fn await_retry(
+        &self,
+        exchange: &mut Exchange,
+        prepared: &mut Prepared<J::Handle>,
+        unless_delivered: Option<AttemptId>,
+    ) -> ControlFlow<Option<Ending>, Result<WorkerStream, Fault>> {
+        let registration = self.call.registration;
+        let has_failed_over = matches!(&prepared.located.backend, Backend::Stateless(assignment) if assignment.has_failed_over());
+        let can_hand_off =
+            unless_delivered.is_none() && !has_failed_over && exchange.can_hand_off();
+        // A reload waits briefly for a call that it can't take over.
+        registration.set_claim(Claim::None);
+        tokio::select! {
+        biased;
+        () = registration.reached(Phase::Paused), if can_hand_off => ControlFlow::Break(None),
+        () = registration.reached(Phase::Retired) => ControlFlow::Continue(Err(Fault::WorkerLost)),
+        stream = self.retry_stream(prepared, unless_delivered) => ControlFlow::Continue(stream),
+        () = exchange.client_leaves() => ControlFlow::Break(Some(Ending::LeftEarly)),
+        }
     }
 
     /// Whether a gRPC-Web call has a stream to the HTTP port of a worker that serves gRPC on another one.
@@ -365,7 +402,15 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
     ) -> ControlFlow<Ending, End> {
         let connection = self.call.connection;
         let stream = prepared.located.stream.take();
-        let mut open = open.map_ok(|joined| connection.hold_new(&joined, &prepared.request));
+        let registration = self.call.registration;
+        let mut open = open.map_ok(|joined| {
+            registration.set_claim(Claim::Worker {
+                version: joined.version(),
+                has_session: true,
+                has_slot: false,
+            });
+            connection.hold_new(&joined, &prepared.request)
+        });
         let (end, opened) = {
             let mut attempt = pin!(self.attempt(exchange, stream, prepared));
             tokio::select! {
@@ -530,7 +575,12 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
                 matches!(ending, Ending::Forwarded(End::Whole(status)) if status.is_success())
             }
         };
-        if !is_due {
+        if !is_due
+            || self
+                .call
+                .registration
+                .report(|report| report.ends_session = true)
+        {
             return;
         }
         let cx = Arc::clone(self.call.cx);

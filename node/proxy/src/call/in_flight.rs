@@ -1,11 +1,16 @@
 //! A registry of the calls in flight at a node, so that an operator can find and end those of a key or user (O-END-1).
 //! The calls of a revoked key or a silent client are ended in the same way.
 
-use bytes::Bytes;
+mod carried;
+
+pub(crate) use carried::Phase;
+
+use carried::Carried;
 use parking_lot::Mutex;
 use pontoon_auth::Caller;
-use pontoon_proto::id::{FunctionId, KeyId, RequestId, TenantId, WorkerId};
+use pontoon_proto::id::{FunctionId, KeyId, RequestId, TenantId, VersionId, WorkerId};
 use pontoon_proto::peer::{CallInFlight, EndCallsReply, EndCallsRequest};
+use pontoon_proto::reload::id_bytes;
 use pontoon_raft::catalog::Catalog;
 use pontoon_tunnel::{Hold, TunnelState};
 use slab::Slab;
@@ -13,7 +18,7 @@ use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::task::{Poll, Waker};
 
 /// The number of locks, so that cores rarely wait for each other.
@@ -28,6 +33,8 @@ pub struct InFlight {
     shards: [Mutex<Slab<Entry>>; SHARDS],
     /// Incremented after calls were ended. A call locks its entry only if this has changed, rather than for each frame.
     epoch: AtomicU64,
+    /// The [`Phase`] of a reload; 0 before one.
+    phase: AtomicU8,
 }
 
 #[derive(Debug, Default)]
@@ -42,34 +49,69 @@ struct Entry {
     tunnel: Option<Arc<TunnelState>>,
     waker: Option<Waker>,
     ended_by: Option<EndedBy>,
+    claim: Claim,
+    /// Set if this process has retired during the call.
+    carried: Option<Box<Carried>>,
+}
+
+/// The progress of a call, as far as a reload depends on it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum Claim {
+    /// It has no worker yet.
+    #[default]
+    None,
+    /// It was sent speculatively, and its session is still opening.
+    Opening,
+    Worker {
+        version: VersionId,
+        has_session: bool,
+        has_slot: bool,
+    },
+    /// The active process serves it.
+    Forwarded,
+    /// It stands for the call of a retired process to this worker.
+    Placeholder(Option<WorkerId>),
+}
+
+impl Entry {
+    fn worker(&self) -> Option<WorkerId> {
+        match self.claim {
+            Claim::Placeholder(worker) => worker,
+            _ => Some(self.tunnel.as_ref()?.destination().worker()),
+        }
+    }
 }
 
 /// The reason why a call was ended from outside.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum EndedBy {
+pub(crate) enum EndedBy {
     Operator,
     /// Its client is silent, and it has no session, or that has ended since.
     Silence,
 }
 
 /// A guard that removes a call's entry when it is dropped.
-pub(super) struct Registration<'a> {
+pub(crate) struct Registration<'a> {
     shard: &'a Mutex<Slab<Entry>>,
-    epoch: &'a AtomicU64,
+    all: &'a InFlight,
     key: usize,
 }
 
 impl InFlight {
+    fn shard_of(&self, connection: u64) -> &Mutex<Slab<Entry>> {
+        &self.shards[connection as usize % SHARDS]
+    }
+
     /// Registers a call of the connection with this number.
-    pub(super) fn register(&self, connection: u64) -> Registration<'_> {
-        let shard = &self.shards[connection as usize % SHARDS];
+    pub(crate) fn register(&self, connection: u64) -> Registration<'_> {
+        let shard = self.shard_of(connection);
         let key = shard.lock().insert(Entry {
             connection,
             ..Entry::default()
         });
         Registration {
             shard,
-            epoch: &self.epoch,
+            all: self,
             key,
         }
     }
@@ -81,13 +123,7 @@ impl InFlight {
         let tenant = TenantId::from_slice(&request.tenant);
         let worker = WorkerId::from_slice(&request.worker);
         let is_selected = |entry: &Entry, caller: &Caller| match (id, key) {
-            _ if worker.is_some() => {
-                entry
-                    .tunnel
-                    .as_ref()
-                    .map(|tunnel| tunnel.destination().worker())
-                    == worker
-            }
+            _ if worker.is_some() => entry.worker() == worker,
             (Some(_), _) => entry.id == id,
             (None, Some(_)) => caller.billed_key() == key,
             (None, None) => Some(caller.tenant) == tenant && caller.subject() == request.subject,
@@ -143,16 +179,30 @@ impl InFlight {
 
     /// The users who have calls in flight, as far as a drain reports them.
     pub fn users(&self) -> Vec<String> {
+        self.of_connections(|_| true).1
+    }
+
+    /// The number of calls on the selected connections, and their [`Self::users`].
+    pub(crate) fn of_connections(&self, is_selected: impl Fn(u64) -> bool) -> (u64, Vec<String>) {
+        let mut calls = 0;
         let mut users = BTreeSet::new();
         for shard in &self.shards {
-            let shard = shard.lock();
-            let callers = shard.iter().filter_map(|(_, entry)| entry.caller.as_ref());
-            users.extend(callers.map(Caller::user));
+            for (_, entry) in shard
+                .lock()
+                .iter()
+                .filter(|(_, entry)| is_selected(entry.connection))
+            {
+                calls += 1;
+                users.extend(entry.caller.as_ref().map(Caller::user));
+            }
         }
-        users
-            .into_iter()
-            .take(pontoon_net::drain::USERS_MAX)
-            .collect()
+        (
+            calls,
+            users
+                .into_iter()
+                .take(pontoon_net::drain::USERS_MAX)
+                .collect(),
+        )
     }
 
     /// Ends the calls of a silent client's connection whose request ids are selected.
@@ -162,7 +212,7 @@ impl InFlight {
         is_selected: impl Fn(Option<RequestId>) -> bool,
     ) {
         let mut wakers = Vec::new();
-        for (_, entry) in self.shards[connection as usize % SHARDS].lock().iter_mut() {
+        for (_, entry) in self.shard_of(connection).lock().iter_mut() {
             if entry.connection == connection && is_selected(entry.id) {
                 entry.ended_by.get_or_insert(EndedBy::Silence);
                 wakers.extend(entry.waker.take());
@@ -174,7 +224,7 @@ impl InFlight {
 
     /// Holds the tunnels of a connection's sessions, unless they are held already.
     pub(super) fn hold(&self, connection: u64) -> Vec<Hold> {
-        let shard = self.shards[connection as usize % SHARDS].lock();
+        let shard = self.shard_of(connection).lock();
         let own = shard
             .iter()
             .filter(|(_, entry)| entry.connection == connection);
@@ -184,44 +234,56 @@ impl InFlight {
 }
 
 fn describe(entry: &Entry, caller: &Caller) -> CallInFlight {
-    let bytes = |id: Option<[u8; 16]>| id.map_or_else(Bytes::new, |id| Bytes::copy_from_slice(&id));
     CallInFlight {
-        request_id: bytes(entry.id.map(RequestId::to_bytes)),
-        tenant: bytes(Some(caller.tenant.to_bytes())),
-        function: bytes(entry.function.map(FunctionId::to_bytes)),
+        request_id: id_bytes(entry.id.map(RequestId::to_bytes)),
+        tenant: id_bytes(Some(caller.tenant.to_bytes())),
+        function: id_bytes(entry.function.map(FunctionId::to_bytes)),
         subject: caller.subject().to_owned(),
-        key: bytes(caller.billed_key().map(KeyId::to_bytes)),
+        key: id_bytes(caller.billed_key().map(KeyId::to_bytes)),
     }
 }
 
 impl Registration<'_> {
     /// Records the caller, and its function if that is known.
-    pub(super) fn set_caller(&self, caller: &Caller, function: Option<FunctionId>) {
+    pub(crate) fn set_caller(&self, caller: &Caller, function: Option<FunctionId>) {
         let entry = &mut self.shard.lock()[self.key];
         entry.caller = Some(caller.clone());
         entry.function = function;
     }
 
-    pub(super) fn set_id(&self, id: RequestId) {
+    pub(crate) fn set_id(&self, id: RequestId) {
         self.shard.lock()[self.key].id = Some(id);
     }
 
-    pub(super) fn set_attempt(&self, id: RequestId, tunnel: Option<&Arc<TunnelState>>) {
+    pub(crate) fn set_claim(&self, claim: Claim) {
+        self.shard.lock()[self.key].claim = claim;
+    }
+
+    pub(super) fn set_attempt(
+        &self,
+        id: RequestId,
+        claim: Claim,
+        tunnel: Option<&Arc<TunnelState>>,
+    ) {
         let entry = &mut self.shard.lock()[self.key];
+        entry.claim = claim;
         entry.id = Some(id);
         entry.tunnel = tunnel.cloned();
     }
 
     /// Runs a call, or fails once it has been ended. The end is checked first, so that a waiting call does not take
     /// the slot of another one that was ended with it.
-    pub(super) fn unless_ended<F: Future>(
+    pub(crate) fn unless_ended<F: Future>(
         &self,
         mut call: Pin<&mut F>,
     ) -> impl Future<Output = Result<F::Output, EndedBy>> {
         // The epoch of the last check, and the address of the waker that the entry keeps alive.
         let mut checked = (u64::MAX, 0);
         poll_fn(move |cx| {
-            let now = (self.epoch.load(Ordering::Acquire), cx.waker().data().addr());
+            let now = (
+                self.all.epoch.load(Ordering::Acquire),
+                cx.waker().data().addr(),
+            );
             if std::mem::replace(&mut checked, now) != now {
                 let entry = &mut self.shard.lock()[self.key];
                 if let Some(cause) = entry.ended_by {

@@ -4,6 +4,7 @@
 //! the [`pipeline`] takes that through its steps. Start there.
 //!
 //! [`connection`] is the state that a client connection keeps between its calls. Only [`exchange`] knows HTTP's versions.
+//! After a reload, the old process has to [`hand_off`] its requests.
 
 mod absences;
 mod acquire;
@@ -15,7 +16,9 @@ mod context;
 pub(crate) mod exchange;
 mod fault;
 mod forward;
+pub(crate) mod forwarded_head;
 mod gates;
+mod hand_off;
 mod in_flight;
 mod limits;
 mod local;
@@ -23,24 +26,28 @@ mod models;
 mod origin;
 mod pipeline;
 mod progress;
+mod registry;
 mod retry;
 pub(crate) mod rewrite;
 mod select;
 mod stop;
 #[cfg(test)]
 mod tests;
+pub(crate) mod user;
 pub(crate) mod wasted_calls;
 
 pub use absences::Absences;
 pub use body::buffer_budget::BufferBudget;
 pub(crate) use connection::Connection;
-pub(crate) use connection::Due;
+pub(crate) use connection::{Due, SessionHold};
 pub use context::{CatalogReplica, Context};
 pub use in_flight::InFlight;
+pub(crate) use in_flight::{Claim, EndedBy, Phase};
 pub use limits::Limits;
 pub use local::install::Installer;
 pub use models::cache::LookupCache;
 pub(crate) use origin::Origin;
+pub use registry::Registry;
 pub use rewrite::headers::CookiePolicy;
 
 use crate::telemetry::access_log::AccessLog;
@@ -48,8 +55,9 @@ use exchange::body::Source;
 use exchange::responder::Responder;
 use exchange::upgrade::Upgrade;
 use exchange::{End, Exchange};
+use forwarded_head::Arrival;
 use http::Request;
-use in_flight::{EndedBy, Registration};
+use in_flight::Registration;
 use pontoon_health::Ending;
 use pontoon_llm::Route;
 use pontoon_net::drain::{Draining, Stage};
@@ -89,6 +97,11 @@ impl<J: SessionService> Call<'_, J> {
         self.upgrade.as_ref().ok()?.as_deref()
     }
 
+    /// When it passed its limits, if that was in a process that a reload has replaced.
+    fn admitted_at(&self) -> Option<Instant> {
+        self.parts.extensions.get::<Arrival>()?.admitted_at
+    }
+
     /// The attributes of a session's cookie, if this connection has not received the cookie yet.
     fn cookie(&self, id: RequestId) -> Option<&'static str> {
         let is_due = self.connection.needs_cookie(id);
@@ -121,7 +134,10 @@ pub(crate) fn serve<J: SessionService>(
     if let Some(domain) = &cx.function_domain {
         host::read(&mut parts, domain);
     }
-    let arrived_at = clock::now();
+    let arrived_at = parts
+        .extensions
+        .get::<Arrival>()
+        .map_or_else(clock::now, |arrival| arrival.at);
     let mut log = AccessLog::start(connection.number, &parts, arrived_at);
     let open = connection.begin_call();
     let gauge = cx.counters.calls.enter();
@@ -132,14 +148,18 @@ pub(crate) fn serve<J: SessionService>(
             draining.stage() == Stage::Serving && !cx.is_unhealthy()
         };
         let is_probe = local::probe::has_credential(&parts) && is_serving(&draining, &cx);
-        let ending = if local::watches_health(&parts) {
+        let mut carried = None;
+        // `None` if the active process must serve the call.
+        let ending = if cx.in_flight.has_reached(Phase::Retired) {
+            None
+        } else if local::watches_health(&parts) {
             Box::pin(local::watch_health(
                 &mut exchange,
                 &mut draining,
                 is_unhealthy,
             ))
             .await;
-            Ending::Here
+            Some(Ending::Here)
         } else if !is_probe
             && let Some((response, trailers)) = local::answer(
                 &parts,
@@ -149,11 +169,11 @@ pub(crate) fn serve<J: SessionService>(
             )
         {
             exchange.answer(response, trailers);
-            Ending::Here
+            Some(Ending::Here)
         } else if let Some(installer) = local::install::requested(&cx, &parts) {
             let response = Box::pin(local::install::respond(&cx, installer, &parts)).await;
             exchange.answer(response, None);
-            Ending::Here
+            Some(Ending::Here)
         } else {
             let registration = cx.in_flight.register(connection.number);
             let call = {
@@ -187,30 +207,60 @@ pub(crate) fn serve<J: SessionService>(
                 ));
                 registration.unless_ended(run).await
             };
-            let ending = ending.unwrap_or_else(|cause| match cause {
-                EndedBy::Operator => progress.abort(&call, &mut exchange),
-                EndedBy::Silence => progress.interrupt(&call, &mut exchange),
+            let ending = ending.unwrap_or_else(|cause| {
+                Some(match cause {
+                    EndedBy::Operator => progress.abort(&call, &mut exchange),
+                    EndedBy::Silence => progress.interrupt(&call, &mut exchange),
+                })
             });
-            progress.count_for_throttling(&connection.wasted_calls, &ending);
+            if let Some(ending) = &ending {
+                progress.count_for_throttling(&connection.wasted_calls, ending);
+            }
+            drop(call);
+            carried = registration.finish();
             ending
         };
         // A reset after the response has begun is ordinary use.
-        let is_abandoned = match &ending {
-            Ending::LeftEarly => true,
-            Ending::Forwarded(End::Cancelled) => !exchange.is_answered(),
+        let mut is_abandoned = match &ending {
+            Some(Ending::LeftEarly) => true,
+            Some(Ending::Forwarded(End::Cancelled)) => !exchange.is_answered(),
             _ => false,
         };
-        log.facts = exchange.facts();
-        log.worker = exchange.worker().cloned();
-        let report = exchange.take_report();
-        log.finish(
-            &parts,
-            &cx.counters,
-            &cx.log_limiter,
-            &ending,
-            exchange.bytes(),
-            report,
-        );
+        if let Some(ending) = ending {
+            log.facts = exchange.facts();
+            log.worker = exchange.worker().cloned();
+            log.is_carried = carried.is_some();
+            let report = exchange.take_report();
+            let summary = log.finish(
+                &parts,
+                &cx.counters,
+                &cx.log_limiter,
+                &ending,
+                exchange.bytes(),
+                report,
+            );
+            if let Some(mut carried) = carried {
+                carried.report.summary = summary.map(|summary| *summary);
+            }
+        } else {
+            drop(carried);
+            let earlier = parts
+                .extensions
+                .get::<Arrival>()
+                .and_then(|arrival| arrival.admitted_at);
+            let arrival = Arrival {
+                at: arrived_at,
+                admitted_at: log.admitted_at.or(earlier),
+            };
+            is_abandoned = Box::pin(hand_off::run(
+                &cx,
+                &connection,
+                &parts,
+                arrival,
+                &mut exchange,
+            ))
+            .await;
+        }
         if exchange.has_unfinished_response() {
             tokio::select! {
                 biased;

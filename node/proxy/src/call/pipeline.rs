@@ -15,6 +15,7 @@ use super::authenticate::{Identity, authenticate};
 use super::body::{self, Body};
 use super::exchange::Exchange;
 use super::forward::{self, Prepared};
+use super::in_flight::{Phase, Registration};
 use super::local::{function_health, mint};
 use super::progress::Progress;
 use super::select::{self, Selected, Versions};
@@ -31,12 +32,13 @@ use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
 use std::task::Poll;
 
+/// `None` if the successor of this process must serve the call.
 pub(super) async fn run<J: SessionService>(
     call: &Call<'_, J>,
     exchange: &mut Exchange,
     draining: &mut Draining,
     progress: &mut Progress<'_>,
-) -> Ending {
+) -> Option<Ending> {
     let mut prepared = {
         let prepared = {
             let prepare = pin!(prepare(call, exchange, progress));
@@ -82,17 +84,24 @@ async fn prepare<J: SessionService>(
     let mut body = Body::unread(exchange);
     if call.is_probe {
         unless_left(
+            call.registration,
             exchange,
             Box::pin(function_health::check(call, &body, progress)).as_mut(),
         )
         .await?;
     }
     let mut versions = Versions::Any;
-    let mut waiting_since = None;
+    let mut waiting_since = call.admitted_at();
     loop {
-        let mut identity = unless_left(exchange, pin!(authenticate(call, progress))).await?;
+        let mut identity = unless_left(
+            call.registration,
+            exchange,
+            pin!(authenticate(call, progress)),
+        )
+        .await?;
         exchange.admit(&call.connection.streams);
         let mut selected = unless_left(
+            call.registration,
             exchange,
             pin!(select::select(call, &identity, &body, versions, progress)),
         )
@@ -102,8 +111,14 @@ async fn prepare<J: SessionService>(
             body = Box::pin(body::read(call, exchange, &identity.caller, limits)).await?;
             progress.log.model = body.model().cloned();
             // The key may have been revoked during the upload, or the function changed.
-            identity = unless_left(exchange, pin!(authenticate(call, progress))).await?;
+            identity = unless_left(
+                call.registration,
+                exchange,
+                pin!(authenticate(call, progress)),
+            )
+            .await?;
             selected = unless_left(
+                call.registration,
                 exchange,
                 pin!(select::select(call, &identity, &body, versions, progress)),
             )
@@ -124,6 +139,7 @@ async fn prepare<J: SessionService>(
         };
 
         let narrowed = unless_left(
+            call.registration,
             exchange,
             pin!(models::narrow(call, &identity, &selection, &body)),
         )
@@ -139,7 +155,10 @@ async fn prepare<J: SessionService>(
                 call.arrived_at
             }
         });
-        let acquired = unless_left(
+        // The end of a session can't be cancelled, and its repetition would fail.
+        let is_release = call.head.absorb && call.parts.method == http::Method::DELETE;
+        let acquired = unless(
+            || !is_release && call.registration.has_reached(Phase::Paused),
             exchange,
             pin!(acquire::acquire(
                 call, &identity, &selection, &narrowed, &body, since, progress
@@ -177,7 +196,7 @@ async fn prepare<J: SessionService>(
                 prepared.is_openai_only,
                 version,
             );
-            let terms = unless_left(exchange, Box::pin(terms).as_mut()).await?;
+            let terms = unless_left(call.registration, exchange, Box::pin(terms).as_mut()).await?;
             prepared.terms = terms;
         }
         progress.use_json_errors_if(prepared.terms.interfaces.is_openai(version));
@@ -185,13 +204,27 @@ async fn prepare<J: SessionService>(
     }
 }
 
-/// Runs a step, and drops it if the client leaves.
+/// Runs a step, and drops it if the client leaves or a reload pauses this process.
 fn unless_left<T>(
+    registration: &Registration<'_>,
+    exchange: &mut Exchange,
+    step: Pin<&mut impl Future<Output = Result<T, Stop>>>,
+) -> impl Future<Output = Result<T, Stop>> {
+    unless(|| registration.has_reached(Phase::Paused), exchange, step)
+}
+
+fn unless<T>(
+    is_paused: impl Fn() -> bool,
     exchange: &mut Exchange,
     mut step: Pin<&mut impl Future<Output = Result<T, Stop>>>,
 ) -> impl Future<Output = Result<T, Stop>> {
-    poll_fn(move |cx| match step.as_mut().poll(cx) {
-        Poll::Pending => exchange.poll_waiting(cx).map(|_| Err(Stop::Left)),
-        ready => ready,
+    poll_fn(move |cx| {
+        if is_paused() {
+            return Poll::Ready(Err(Stop::Paused));
+        }
+        match step.as_mut().poll(cx) {
+            Poll::Pending => exchange.poll_waiting(cx).map(|_| Err(Stop::Left)),
+            ready => ready,
+        }
     })
 }

@@ -100,7 +100,7 @@ impl<'a> Progress<'a> {
     ) -> Ending {
         self.log.reason = Some(match exchange.responder {
             Responder::H2(_) => "the client has missed a PING",
-            Responder::H1(_) => "the client is unresponsive",
+            Responder::H1(_) | Responder::Forwarded(_) => "the client is unresponsive",
         });
         let end = exchange.interrupt();
         if exchange.attempts == 0 {
@@ -118,10 +118,11 @@ impl<'a> Progress<'a> {
         call: &Call<'_, J>,
         exchange: &mut Exchange,
         stop: Stop,
-    ) -> Ending {
+    ) -> Option<Ending> {
         let (response, trailers) = match stop {
-            Stop::Left => return Ending::LeftEarly,
-            Stop::Reject(error) => return self.reject(call, exchange, error),
+            Stop::Paused => return None,
+            Stop::Left => return Some(Ending::LeftEarly),
+            Stop::Reject(error) => return Some(self.reject(call, exchange, error)),
             Stop::Health(is_serving) => probe::response(call.parts, is_serving),
             Stop::Respond(mut response) => {
                 let headers = response.headers_mut();
@@ -132,7 +133,7 @@ impl<'a> Progress<'a> {
             }
         };
         exchange.answer(response, trailers);
-        Ending::Here
+        Some(Ending::Here)
     }
 
     /// Responds with an error.

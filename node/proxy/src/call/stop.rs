@@ -15,6 +15,8 @@ pub(crate) enum Stop {
     Health(bool),
     /// The client has left.
     Left,
+    /// A reload is replacing this process, so its successor serves the call.
+    Paused,
 }
 
 /// The reason why a call fails, with everything that the response needs.

@@ -10,9 +10,10 @@ use super::h1_stream::{Signals, Stream};
 use super::h2::{self, LAST_CALLS};
 use super::{h2c, websocket};
 use crate::call::Limits;
+use crate::call::Phase;
 use crate::call::exchange::body::Source;
 use crate::call::exchange::responder::{Http1, Responder};
-use crate::call::exchange::upgrade::SessionWebSocket;
+use crate::call::exchange::responder::{IsPinned, SessionWebSocket};
 use crate::call::rewrite::headers;
 use crate::call::{self, Connection, Context};
 use crate::telemetry::close::CloseReason;
@@ -286,11 +287,19 @@ fn asks_for_h2c(request: &Request<Incoming>) -> bool {
     offers(b"h2c") && !offers(b"websocket")
 }
 
-/// Whether a response should be the connection's last, so that its client moves to another region (C-LSN-7).
+/// Whether a response should be the connection's last, so that its client moves to another region (C-LSN-7), or leaves a retired process.
 fn is_rebalanced_now<J: SessionService>(
     cx: &Context<J>,
     connection: &Connection<J::Handle>,
+    response: &Response<Reader>,
 ) -> bool {
+    if cx.in_flight.has_reached(Phase::Retired) {
+        let reported = response
+            .extensions()
+            .get()
+            .map(|IsPinned(is_pinned)| *is_pinned);
+        return reported.or_else(|| connection.is_retired_and_pinned()) == Some(false);
+    }
     connection.rebalance_due(cx).is_some_and(|due| {
         let now = clock::now();
         now >= due.from && connection.may_rebalance(cx, now)
@@ -359,7 +368,7 @@ impl<J: SessionService> Service<Request<Incoming>> for Calls<J> {
                 signals.step(Event::Upgrade);
                 let is_kept = answer.extensions().get::<SessionWebSocket>().is_some();
                 signals.begins_websocket.store(is_kept, Ordering::Relaxed);
-            } else if !last && is_rebalanced_now(&cx, &connection) {
+            } else if !last && is_rebalanced_now(&cx, &connection, &answer) {
                 signals.step(Event::Rebalance);
                 let headers = answer.headers_mut();
                 headers.remove("keep-alive");

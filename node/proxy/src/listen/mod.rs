@@ -22,6 +22,8 @@ mod protocol;
 mod throttle;
 mod websocket;
 
+pub(crate) use throttle::Throttle;
+
 use crate::call::{Connection, Context};
 use crate::proxies::Proxies;
 use crate::telemetry::close::CloseReason;
@@ -32,17 +34,18 @@ use pontoon_net::clock;
 use pontoon_net::cores::Cores;
 use pontoon_net::descriptors;
 use pontoon_net::drain::{Draining, Stage};
-use pontoon_net::host::Local;
 use pontoon_net::io::accept_queue::AcceptQueue;
 use pontoon_net::on_wake::OnWake;
 use pontoon_net::socket::{TcpListener, TcpStream};
 use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_net::traces;
+use pontoon_proto::reload::report::Report;
 use pontoon_scheduler::{SessionHandle, SessionService, Sessions};
 use protocol::Protocol;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
@@ -52,9 +55,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// How long a new connection may wait for an overloaded node.
 const ACCEPT_WAIT_MAX: Duration = Duration::from_secs(60);
-
-/// Numbers the connections of this process, for the log.
-static NUMBER: Local<AtomicU64> = Local::new(|| AtomicU64::new(1));
 
 /// A listener for clients, with its settings.
 pub struct Listener {
@@ -121,21 +121,7 @@ async fn accept<J: SessionService>(
     let handshakes = Arc::new(Semaphore::new(
         (cx.limits.connections_max / 8).clamp(64, 1024),
     ));
-    let mut leaving = draining.clone();
-    loop {
-        let accepted = tokio::select! {
-            biased;
-            () = leaving.reached(Stage::Draining) => break,
-            accepted = listener.accept() => accepted,
-        };
-        let (stream, peer) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                tracing::warn!(%error, "could not accept a client connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-                continue;
-            }
-        };
+    let start = |(stream, peer): (TcpStream, SocketAddr)| {
         let permit = permits.clone().try_acquire_owned().ok();
         let permit = permit.filter(|_| descriptors::admit_client(&stream));
         let admits_clients = permit.is_some();
@@ -148,15 +134,16 @@ async fn accept<J: SessionService>(
         };
         let Some(permit) = permit.or_else(for_handshake) else {
             cx.counters.closed(CloseReason::TooMany);
-            continue;
+            return;
         };
-        let number = NUMBER.with(|next| next.fetch_add(1, Ordering::Relaxed));
+        let number = cx.registry.next_number.fetch_add(1, Ordering::Relaxed);
         let cx = cx.clone();
         let draining = draining.clone();
         let acceptor = acceptor.clone();
+        let gauge = cx.counters.connections.enter();
         let serve = async move |stream| {
             cx.counters.connections_total.add();
-            let _gauge = cx.counters.connections.enter();
+
             let began = clock::now();
             let mut span = traces::root("connection");
             let reason = connection(
@@ -174,10 +161,27 @@ async fn accept<J: SessionService>(
             tracing::debug!(connection = number, %peer, reason = reason.label(), "a client connection ended");
             cx.counters.closed(reason);
             cx.counters.connection_durations.observe(began.elapsed());
-            drop(permit);
+            drop((permit, gauge));
         };
         if let Err(error) = cores.serve("client connection", stream, serve) {
             tracing::warn!(%error, "could not serve a client connection");
+        }
+    };
+    let mut leaving = draining.clone();
+    let mut paused = pin!(cx.registry.paused.cancelled());
+    loop {
+        let accepted = tokio::select! {
+        biased;
+        () = leaving.reached(Stage::Draining) => return,
+        () = &mut paused => return listener.close().for_each(start),
+        accepted = listener.accept() => accepted,
+        };
+        match accepted {
+            Ok(accepted) => start(accepted),
+            Err(error) => {
+                tracing::warn!(%error, "could not accept a client connection");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
         }
     }
 }
@@ -212,16 +216,58 @@ async fn connection<J: SessionService>(
         protocol,
     } = accepted;
     let connection = Connection::new(number, origin, counted_as_new, cx.limits.handshake);
+    if !cx.registry.admits_clients.is_cancelled() {
+        Box::pin(cx.registry.admits_clients.cancelled()).await;
+    }
+    let mut listed = Listed::new(Arc::clone(&cx), Arc::clone(&connection));
     let reason = match protocol {
         Protocol::Http2 => {
             Box::pin(h2::serve(cx, connection.clone(), stream, draining.clone())).await
         }
         _ => Box::pin(h1::serve(cx, connection.clone(), stream, draining.clone())).await,
     };
+    listed.reason = reason;
     if reason == CloseReason::Rebalanced {
         connection.linger(draining);
     }
     reason
+}
+
+/// A connection's entry in the registry. Dropping it removes the entry.
+struct Listed<J: SessionService> {
+    cx: Arc<Context<J>>,
+    connection: Arc<Connection<J::Handle>>,
+    reason: CloseReason,
+}
+
+impl<J: SessionService> Listed<J> {
+    fn new(cx: Arc<Context<J>>, connection: Arc<Connection<J::Handle>>) -> Self {
+        let mut connections = cx.registry.connections.lock();
+        if let Some(reports) = &connections.reports {
+            reports.send(Report::Opened(connection.retire(&cx, reports, true)));
+        }
+        connections
+            .own
+            .insert(connection.number, Arc::clone(&connection));
+        drop(connections);
+        Self {
+            cx,
+            connection,
+            reason: CloseReason::Broken,
+        }
+    }
+}
+
+impl<J: SessionService> Drop for Listed<J> {
+    fn drop(&mut self) {
+        self.cx
+            .registry
+            .connections
+            .lock()
+            .own
+            .remove(&self.connection.number);
+        self.connection.report_close(self.reason);
+    }
 }
 
 /// Prepares a connection for HTTP. A drain waits for that, because clients don't retry a request whose handshake has failed.

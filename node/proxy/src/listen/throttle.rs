@@ -36,7 +36,7 @@ const FRAGMENT: u32 = 8 << 10;
 
 /// Decides how fast a connection is read.
 #[derive(Debug)]
-pub(super) struct Throttle {
+pub(crate) struct Throttle {
     wasted_calls: Arc<WastedCalls>,
     /// The time up to which elapsed time has paid off debt. `None` without debt.
     paid: Option<Instant>,
@@ -45,7 +45,7 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    pub(super) fn new(wasted_calls: Arc<WastedCalls>) -> Self {
+    pub(crate) fn new(wasted_calls: Arc<WastedCalls>) -> Self {
         Self {
             wasted_calls,
             paid: None,
@@ -64,7 +64,7 @@ impl Throttle {
     }
 
     /// The pause before the next read.
-    pub(super) fn rest(&mut self, now: impl Fn() -> Instant) -> Duration {
+    pub(crate) fn rest(&mut self, now: impl Fn() -> Instant) -> Duration {
         if self.wasted_calls.owed() == 0 {
             self.paid = None;
             return Duration::ZERO;

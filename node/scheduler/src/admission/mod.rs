@@ -69,14 +69,27 @@ impl Limiter {
     }
 
     /// Begins to check one open against its limits.
-    pub(crate) fn admission(self: &Arc<Self>, tenant: TenantId) -> Admission {
+    pub(crate) fn admission(self: &Arc<Self>, request: &CallRequest) -> Admission {
+        self.begin(request.tenant, request.is_admitted)
+    }
+
+    fn begin(self: &Arc<Self>, tenant: TenantId, is_exempt: bool) -> Admission {
         Admission {
             limiter: Arc::clone(self),
             tenant,
             version: None,
             pending: Vec::new(),
             is_pending: false,
+            is_exempt,
         }
+    }
+
+    /// Counts a stateless call of a retired process against the limits, including those that are not replicated yet.
+    pub(crate) fn carry(self: &Arc<Self>, tenant: TenantId, version: VersionId) -> Admission {
+        let mut admission = self.begin(tenant, true);
+        admission.pending = vec![Limited::Tenant(tenant), Limited::Version(version)];
+        admission.set_pending(true);
+        admission
     }
 
     /// Whether a version's own limits would admit one more session now.
@@ -216,6 +229,8 @@ pub(crate) struct Admission {
     pending: Vec<Limited>,
     /// False while the replicas show the session, which then count it.
     is_pending: bool,
+    /// See [`CallRequest::is_admitted`].
+    is_exempt: bool,
 }
 
 impl Admission {
@@ -242,6 +257,9 @@ impl Admission {
         &self,
         request: &'a CallRequest,
     ) -> Result<Cow<'a, CallRequest>, Fault> {
+        if self.is_exempt {
+            return Ok(Cow::Borrowed(request));
+        }
         let catalog = self.limiter.cluster.catalog().state();
         let now = self.limiter.now();
         if self.version.is_none()
@@ -287,7 +305,7 @@ impl Admission {
         if !gates.is_empty() {
             let now = self.limiter.now();
             let mut ledger = self.limiter.lock();
-            if ledger.admit(&gates, now).is_err() {
+            if !self.is_exempt && ledger.admit(&gates, now).is_err() {
                 return false;
             }
             // Under the same lock, so that two opens never take one place.

@@ -62,6 +62,8 @@ pub struct CallRequest {
     pub model: Model,
     /// The workers that this open has found still releasing a session (K-END-1d).
     pub releasing: Vec<WorkerId>,
+    /// It has passed its limits in a process that a reload has replaced, so it is not charged again.
+    pub is_admitted: bool,
 }
 
 /// The workers that can serve a stateless call.

@@ -73,7 +73,7 @@ pub struct Assignment {
 
 impl Balance for Balancer {
     fn admit(&self, request: &CallRequest) -> Result<Assignment, Fault> {
-        let mut admission = self.0.limiter.admission(request.tenant);
+        let mut admission = self.0.limiter.admission(request);
         let drawn = admission.draw_version(request)?;
         let request = drawn.as_ref().unwrap_or(request);
         loop {

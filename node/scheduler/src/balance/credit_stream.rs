@@ -9,6 +9,7 @@
 
 use super::pool;
 use super::version::Version;
+use super::worker::LeaseId;
 use super::worker::Worker;
 use bytes::BytesMut;
 use futures::future::OptionFuture;
@@ -42,23 +43,27 @@ struct Lease<'a> {
     link: &'a StatelessWorker,
     version: &'a Arc<Version>,
     peers: Peers,
-    /// The start of the lease's clock.
-    epoch: Instant,
+    id: LeaseId,
     /// The end of the lease, by the sidecar's last grant; `None` before the first.
     until: Option<Instant>,
 }
 
 /// Keeps a credit stream to a worker open.
-pub(super) async fn run(link: Arc<StatelessWorker>, version: Arc<Version>, peers: Peers) {
+pub(super) async fn run(
+    link: Arc<StatelessWorker>,
+    version: Arc<Version>,
+    peers: Peers,
+    id: LeaseId,
+) {
     let link = &*link;
     let version = &version;
-    let id = u64::from_le_bytes(random::bytes());
+
     let worker = link.to.worker;
     let mut lease = Lease {
         link,
         version,
         peers,
-        epoch: clock::now(),
+        id,
         until: None,
     };
     let mut reason = DialFor::CreditStream;
@@ -78,7 +83,7 @@ pub(super) async fn run(link: Arc<StatelessWorker>, version: Arc<Version>, peers
             return;
         };
         let request = LeaseRequest {
-            id,
+            id: id.id,
             sent_ms: lease.clock(),
             carried,
         };
@@ -115,7 +120,7 @@ pub(super) async fn run(link: Arc<StatelessWorker>, version: Arc<Version>, peers
 impl Lease<'_> {
     /// Milliseconds since the epoch.
     fn clock(&self) -> u64 {
-        self.epoch.elapsed().as_millis() as u64
+        self.id.clock(clock::now())
     }
 
     /// Runs one stream until it must be replaced.
@@ -214,11 +219,11 @@ impl Lease<'_> {
         if grant.new_lease && self.until.is_some() {
             link.abort();
         }
-        self.until = pool::valid_until(grant, self.epoch);
+        self.until = pool::valid_until(grant, self.id.epoch);
         let affects_choice = self
             .version
             .lock()
-            .apply(worker, grant, self.epoch, clock::now());
+            .apply(worker, grant, self.id.epoch, clock::now());
         link.apply(grant);
         if affects_choice {
             self.version.serve(false);

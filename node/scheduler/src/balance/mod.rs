@@ -3,9 +3,10 @@
 //! A worker's sidecar counts the calls of all nodes, and grants each node credits, each of which permits one call
 //! ([`credit_stream`]). A [`version`] has a [`pool`] of the [`workers`] that the directories list. Its [`choice`] picks the best
 //! by [`rank`] for which this node has a credit, and its [`queue`] holds the waiting calls, each with its [`reach`]. A call's [`Assignment`] takes it through
-//! these steps. No state of a call is replicated, and only the worker of its [`conversations`] outlives it.
+//! these steps. No state of a call is replicated, and only the worker of its [`conversations`] outlives it. After a reload, the calls of the old process are [`carried`].
 
 mod assignment;
+mod carried;
 mod choice;
 mod conversations;
 mod credit_stream;
@@ -22,6 +23,7 @@ mod worker;
 mod workers;
 
 pub use assignment::{Assignment, Balance};
+pub use carried::CarriedSlot;
 pub use choice::Preference;
 pub use conversations::{Conversation, LaterTurn};
 
@@ -30,6 +32,7 @@ use parking_lot::Mutex;
 use pontoon_health::{Counted, CountedCall};
 use pontoon_net::cores::HomeRuntime;
 use pontoon_net::log::RepeatFilter;
+use pontoon_net::random;
 use pontoon_net::{clock, tasks};
 use pontoon_peer::Peers;
 use pontoon_proto::id::{VersionId, WorkerId};
@@ -38,10 +41,11 @@ use pontoon_raft::wakes;
 use pontoon_tunnel::{StatelessWorker, Upstream, WorkerRef};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::sleep;
 use version::{Linked, Version};
+use worker::LeaseId;
 use workers::Sources;
 
 /// How often a version in use checks the directories for changes.
@@ -77,6 +81,9 @@ struct Inner {
     model_refreshes: RepeatFilter<WorkerId>,
     /// The versions that are in use, or have a worker that is attached here.
     versions: Mutex<BTreeMap<VersionId, Arc<Version>>>,
+    /// The leases of an earlier process, until their workers are linked.
+    inherited_leases: Mutex<BTreeMap<WorkerId, LeaseId>>,
+    is_inheriting: AtomicBool,
 }
 
 impl Balancer {
@@ -96,6 +103,8 @@ impl Balancer {
             wait_log: RepeatFilter::every(WAIT_LOG_INTERVAL),
             model_refreshes: RepeatFilter::every(Duration::from_secs(1)),
             versions: Mutex::default(),
+            inherited_leases: Mutex::default(),
+            is_inheriting: AtomicBool::new(false),
         }));
         tasks::spawn(
             tasks::Kind::Critical,
@@ -243,6 +252,9 @@ impl Balancer {
             .then(|| version.attached.lock().clone());
         let is_needed = |id: &WorkerId| only.as_ref().is_none_or(|only| only.contains(id));
         let mut links = version.links();
+        if upstream.port.is_retired() || self.0.is_inheriting.load(Ordering::SeqCst) {
+            return;
+        }
         let mut pool = version.lock();
         pool.list(&known);
         pool.is_only_node = catalog.nodes().nth(1).is_none();
@@ -257,10 +269,11 @@ impl Balancer {
             }
             worker => worker.is_some(),
         });
-        for (&worker, known) in known
-            .iter()
-            .filter(|(id, known)| known.open && is_needed(id))
-        {
+        for (&worker, known) in known.iter().filter(|(id, _)| is_needed(id)) {
+            // The calls of a retired process need their lease, even if the worker drains.
+            if !known.open && !pool.worker(worker).is_some_and(|one| one.has_local_calls()) {
+                continue;
+            }
             links.entry(worker).or_insert_with(|| {
                 pool.worker(worker)
                     .into_iter()
@@ -270,11 +283,25 @@ impl Balancer {
                     region: known.region,
                 };
                 let link = Arc::new(StatelessWorker::new(Arc::clone(upstream), to));
-                let stream =
-                    credit_stream::run(Arc::clone(&link), Arc::clone(version), peers.clone());
+                let lease = self
+                    .0
+                    .inherited_leases
+                    .lock()
+                    .remove(&worker)
+                    .unwrap_or_else(|| LeaseId {
+                        id: u64::from_le_bytes(random::bytes()),
+                        epoch: clock::now(),
+                    });
+                let stream = credit_stream::run(
+                    Arc::clone(&link),
+                    Arc::clone(version),
+                    peers.clone(),
+                    lease,
+                );
                 let _there = self.0.runtime.enter();
                 Linked {
                     link,
+                    lease,
                     task: tasks::spawn(tasks::Kind::Worker, "worker-link", stream),
                 }
             });

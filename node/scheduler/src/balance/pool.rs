@@ -13,6 +13,7 @@ use super::worker::{Credit, Worker, WorkerInfo};
 use crate::admission::Eligible;
 use pontoon_health::{Model, VersionHealth};
 use pontoon_proto::fault::Fault;
+use pontoon_proto::id::RegionId;
 use pontoon_proto::id::{NodeId, WorkerId};
 use pontoon_proto::worker::{Demand, Grant};
 use pontoon_raft::catalog::Models;
@@ -249,6 +250,31 @@ impl<T> Pool<T> {
         let has_waiting = self.has_waiting();
         let worker = self.workers.get_mut(&credit.worker);
         worker.is_some_and(|worker| worker.give_back(credit, has_waiting, now))
+    }
+
+    /// Counts a call that another process began. The directories may not list its worker yet.
+    pub(super) fn carry(&mut self, id: WorkerId, user: User) {
+        let unlisted = || {
+            Worker::new(WorkerInfo {
+                region: RegionId::MAX,
+                slots: 0,
+                open: false,
+                node_round_trip: Duration::ZERO,
+                round_trip: Duration::ZERO,
+                spare_after: None,
+            })
+        };
+        self.workers.entry(id).or_insert_with(unlisted).carried_over += 1;
+        self.shares.carry(user);
+    }
+
+    /// Ends such a call.
+    pub(super) fn release_carried(&mut self, id: WorkerId, user: User) {
+        self.shares.give_back(user);
+        if let Some(worker) = self.worker(id) {
+            worker.stream.demand = None;
+            worker.carried_over = worker.carried_over.saturating_sub(1);
+        }
     }
 
     /// A random one of the best workers among these, whether or not it has a free slot.

@@ -64,6 +64,11 @@ impl Shares {
         Some(user)
     }
 
+    /// Counts a call even without a limit, which the catalog's replica may not have yet.
+    pub(super) fn carry(&mut self, user: User) {
+        self.held.entry(user).or_default().here += 1;
+    }
+
     pub(super) fn give_back(&mut self, user: User) {
         if let Some(held) = self.held.get_mut(&user) {
             held.here -= 1;

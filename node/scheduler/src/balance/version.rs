@@ -7,6 +7,7 @@ use super::queue::{Place, User};
 use super::rank::mix;
 use super::shares::RemoteUsage;
 use super::worker::Credit;
+use super::worker::LeaseId;
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_health::{CallCounts, Counted, CountedCall, VersionHealth, user_key};
 use pontoon_net::host::Local;
@@ -52,6 +53,7 @@ pub(super) struct Version {
 /// A link, and the task that keeps its credit stream.
 pub(super) struct Linked {
     pub(super) link: Arc<StatelessWorker>,
+    pub(super) lease: LeaseId,
     pub(super) task: JoinHandle<()>,
 }
 

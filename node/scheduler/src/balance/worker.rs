@@ -35,6 +35,21 @@ pub(super) struct WorkerInfo {
     pub(super) spare_after: Option<Duration>,
 }
 
+/// The id and the clock of a lease on a worker's credits.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LeaseId {
+    pub(super) id: u64,
+    /// The start of its clock.
+    pub(super) epoch: Instant,
+}
+
+impl LeaseId {
+    /// The clock's value, in milliseconds.
+    pub(super) fn clock(self, now: Instant) -> u64 {
+        (now - self.epoch).as_millis() as u64
+    }
+}
+
 /// The permission for one call at a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Credit {

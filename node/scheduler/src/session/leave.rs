@@ -52,6 +52,10 @@ impl Leaves {
         self.lock().contains_key(&id) || self.in_flight().contains(&id)
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.lock().is_empty() && self.in_flight().is_empty()
+    }
+
     /// Drops a waiting leave, because a client has rejoined the session.
     pub(super) fn forget(&self, id: RequestId) {
         self.lock().remove(&id);
@@ -125,7 +129,13 @@ impl Sessions {
     /// Reports that this node's last connection has left a session.
     pub(super) fn leave(&self, local: &LocalSession, seq: u64, departure: LeaveDetails) {
         let target = local.target;
-        let Some(group) = self.0.cluster.region(target.region) else {
+        // The successor of a retired process is in the session now.
+        let Some(group) = self
+            .0
+            .cluster
+            .region(target.region)
+            .filter(|_| !self.port().is_retired())
+        else {
             return;
         };
         if self.visited(local, seq, departure) {

@@ -46,6 +46,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+use tokio_util::task::TaskTracker;
 use watch::{LastSeen, Waiters};
 
 /// How often the log reports that calls of a version wait.
@@ -84,6 +85,8 @@ struct Inner {
     /// Rate-limits the log lines about waiting calls.
     wait_log: RepeatFilter<(RegionId, VersionId)>,
     started: Instant,
+    /// The cancellations of opens that are being proposed.
+    cancels: TaskTracker,
 }
 
 impl Sessions {
@@ -116,6 +119,7 @@ impl Sessions {
             trials: RepeatFilter::every(Duration::from_secs(5)),
             wait_log: RepeatFilter::every(WAIT_LOG_INTERVAL),
             started: clock::now(),
+            cancels: TaskTracker::new(),
         }));
         sessions.watch_directories();
         tasks::spawn(
@@ -134,6 +138,11 @@ impl Sessions {
     /// The number of sessions that have a client connection at this node.
     pub fn count(&self) -> usize {
         self.0.locals.count()
+    }
+
+    /// Whether the directories know of every open that this node has cancelled, and of every session that it has left.
+    pub fn is_settled(&self) -> bool {
+        self.0.cancels.is_empty() && self.0.leaves.is_empty()
     }
 
     fn port(&self) -> &WorkerPort {

@@ -181,7 +181,7 @@ impl Sessions {
         let mut why = RetryReason::NoSlot;
         let mut awaited_claims = BTreeMap::new();
         let mut next_queue = None;
-        let admission = self.0.limiter.admission(request.tenant);
+        let admission = self.0.limiter.admission(request);
         let catalog = || self.0.cluster.catalog().state();
         if request.is_weighted(&catalog()) {
             let random = || u64::from_le_bytes(pontoon_net::random::bytes());

@@ -203,6 +203,47 @@ impl Sessions {
         }
     }
 
+    /// Joins a session for a connection that an earlier process of this node had in it. It needs neither a tunnel nor an access check.
+    ///
+    /// # Errors
+    ///
+    /// `SessionNotFound` if it has ended, after closing its tunnels. `DirectoryUnavailable` if that is unknown.
+    pub async fn rejoin(
+        &self,
+        id: RequestId,
+        request: &CallRequest,
+    ) -> Result<JoinedSession, Fault> {
+        let group = self.home(id, request.deadline).await?;
+        let mut state = group.state();
+        if pontoon_tunnel::binding(&state, id).is_none() {
+            state = self.read_latest(&group, request.deadline).await?;
+        }
+        let Some((session, binding)) = state.session(id).zip(pontoon_tunnel::binding(&state, id))
+        else {
+            self.close_ended(id, state.ended(id));
+            return Err(Fault::SessionNotFound);
+        };
+        let target = Target {
+            id,
+            region: state.region(),
+            generation: group.generation(),
+            binding,
+        };
+        self.0.leaves.forget(id);
+        let (joined, first) = JoinedSession::new(
+            self,
+            target,
+            session.version,
+            state.envelope_key(id),
+            request,
+        );
+        joined.local.extend_window(request.window);
+        if let Some(seq) = first {
+            self.spawn_enter(&group, id, seq, request);
+        }
+        Ok(joined)
+    }
+
     /// Looks a session up in the local replica; `None` if the replica can't tell.
     fn known(
         &self,

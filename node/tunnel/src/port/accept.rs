@@ -213,24 +213,34 @@ async fn serve_connection(
             let surplus = read.split_off(length).freeze();
             let protocol = speaks.as_deref().and_then(WorkerProtocol::parse);
             let issuer = Ticket::parse(&ticket).map(|ticket| ticket.issuer.node);
+            let describe = || RelayOpen {
+                ticket: ticket.clone(),
+                request_id: id.to_bytes().to_vec().into(),
+                worker: worker
+                    .map(|worker| worker.to_bytes().to_vec())
+                    .unwrap_or_default()
+                    .into(),
+                speaks: speaks.clone().unwrap_or_default(),
+                host: host.clone(),
+                server_key: server_key.clone(),
+                streams_max,
+                is_link,
+                ..RelayOpen::default()
+            };
             if let Some(entry) = issuer.filter(|issuer| *issuer != port.at().node) {
-                let worker = worker.map(|worker| worker.to_bytes().to_vec());
-                let open = RelayOpen {
-                    ticket,
-                    request_id: id.to_bytes().to_vec().into(),
-                    worker: worker.unwrap_or_default().into(),
-                    speaks: speaks.unwrap_or_default(),
-                    host,
-                    server_key,
-                    streams_max,
-                    is_link,
-                    ..RelayOpen::default()
-                };
                 let source = stream.socket().peer_addr().ok().map(|peer| peer.ip());
-                return match relaying::open(port, entry, source, id, open).await {
+                return match relaying::open(port, entry, source, id, describe()).await {
                     Ok(relay) => relay.start(port, Prefixed::new(surplus, stream)).await,
                     Err(refusal) => respond(stream, &refusal.answer()).await,
                 };
+            }
+            if let Some(process) = port.retired_issuer(&ticket) {
+                let Some(process) = super::retired::present(&process, &describe()).await? else {
+                    return respond(stream, &Refusal::InvalidAuth.answer()).await;
+                };
+                confirm(&mut stream).await?;
+                port.pass_link(Prefixed::new(surplus, stream), process);
+                return Ok(());
             }
             let Ok(waiter) = port.tickets.present(&ticket, id, worker) else {
                 return respond(stream, &Refusal::InvalidAuth.answer()).await;

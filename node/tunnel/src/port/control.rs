@@ -721,7 +721,9 @@ impl<'a> Control<'a> {
     }
 
     fn propose(&self, command: Command, delay: Duration) {
-        propose::with_retries(&self.port.directories, self.hello.region, command, delay);
+        if !self.port.is_retired() {
+            propose::with_retries(&self.port.directories, self.hello.region, command, delay);
+        }
     }
 }
 

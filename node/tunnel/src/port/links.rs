@@ -136,7 +136,7 @@ impl WorkerPort {
     pub(crate) fn release_link(&self, worker: WorkerId, link: WorkerLink) {
         let mut pools = self.links.pools.lock();
         let idle = &mut pools.entry(worker).or_default().idle;
-        if idle.len() < PER_WORKER_MAX {
+        if idle.len() < PER_WORKER_MAX && !self.is_retired() {
             idle.push(Idle {
                 link,
                 since: clock::now(),
@@ -148,6 +148,14 @@ impl WorkerPort {
     /// Closes a worker's idle links, whose path has probably failed.
     pub(crate) fn close_links(&self, worker: WorkerId) {
         if let Some(pool) = self.links.pools.lock().get_mut(&worker) {
+            pool.idle.clear();
+        }
+    }
+
+    /// Closes all idle links.
+    pub(crate) fn close_all_links(&self) {
+        for pool in self.links.pools.lock().values_mut() {
+            pool.minimum = 0;
             pool.idle.clear();
         }
     }

@@ -6,6 +6,7 @@
 //! for running tunnels. [`reconcile`] and [`key_watch`] keep sidecars and directories consistent. [`heartbeat`] measures a
 //! control stream, and [`takeover`] hands a worker to its restarted sidecar. In a burst, requests wait in the [`dial_queue`].
 //! [`revival`] finds the control streams of a dormant worker, and [`quorum`] exchanges quorum reports with sidecars.
+//! [`retired`] serves the tunnels that a reload has left in another process.
 
 mod accept;
 mod attach;
@@ -26,6 +27,7 @@ mod reconcile;
 mod relaying;
 mod request;
 mod resumes;
+mod retired;
 mod revival;
 mod rollback;
 pub(crate) mod sidecars;
@@ -42,6 +44,7 @@ pub use models::retire_models;
 pub(crate) use nodes::Nodes;
 pub(crate) use request::session_order;
 pub(crate) use resumes::{ConnectInfo, Resumable, Secret};
+pub use retired::RetiredTunnels;
 pub(crate) use sidecars::Sidecars;
 
 use crate::history::History;
@@ -96,6 +99,7 @@ pub struct WorkerPort {
     pub in_use: in_use::InUse,
     links: IdleLinks,
     relays: Relays,
+    processes: retired::Processes,
 }
 
 impl WorkerPort {
@@ -123,6 +127,7 @@ impl WorkerPort {
             in_use: in_use::InUse::default(),
             links: IdleLinks::default(),
             relays: Relays::default(),
+            processes: retired::Processes::default(),
         })
     }
 

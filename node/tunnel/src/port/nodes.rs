@@ -38,7 +38,7 @@ pub trait Nodes: Send + Sync + 'static {
     /// The round trip to a node; `None` while it does not respond.
     fn distance(&self, node: NodeId) -> Option<Duration>;
 
-    /// Whether new calls should not pass through a node, because it drains, stops or is slow to respond.
+    /// Whether new calls should not pass through a node, because it drains, stops, reloads or is slow to respond.
     fn avoids(&self, node: NodeId) -> bool;
 }
 
@@ -76,7 +76,9 @@ impl Nodes for Peers {
     fn avoids(&self, node: NodeId) -> bool {
         // A stopping node without a successor doesn't drain, but it still waits for its relays.
         let is_draining = self.state(node).is_some_and(|state| {
-            state.stopping || matches!(state.stage(), Stage::Draining | Stage::Drained)
+            state.stopping
+                || state.reloading
+                || matches!(state.stage(), Stage::Draining | Stage::Drained)
         });
         is_draining || self.silence(node) >= timeouts::RELAY_AVOIDED
     }

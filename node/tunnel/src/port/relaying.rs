@@ -225,13 +225,29 @@ impl WorkerPort {
 
     /// Validates a CONNECT that landed on another node, and hands its stream to the waiter. It is never relayed further.
     /// Returns the frames for that node.
-    pub fn relayed(&self, open: &RelayOpen, frames: Frames) -> Frames {
+    pub fn relayed(self: &Arc<Self>, open: &RelayOpen, frames: Frames) -> Frames {
+        let relay = open.envelope.as_ref().and_then(Envelope::sender);
+        let window = RelayWindow::over(relay.and_then(|node| self.nodes.distance(node)));
+        if let Some(process) = self.retired_issuer(&open.ticket) {
+            let (outgoing, responses) = relay::outgoing_frames();
+            let port = Arc::clone(self);
+            let open = open.clone();
+            tasks::spawn(tasks::Kind::Worker, "retired relay", async move {
+                let process = super::retired::present(&process, &open).await.ok()?;
+                let cause = process
+                    .as_ref()
+                    .map_or(ticket::Refusal::Unknown.label(), |_| "");
+                relay::send_first_frame(&outgoing, cause.to_owned(), false, &window);
+                process.map(|process| {
+                    port.pass_link(Relayed::new(frames, outgoing, open.window, window), process)
+                })
+            });
+            return responses;
+        }
         let worker = WorkerId::from_slice(&open.worker);
         let id = RequestId::from_slice(&open.request_id).ok_or(ticket::Refusal::WrongId);
         let waiter = id.and_then(|id| self.tickets.present(&open.ticket, id, worker));
         let waiter = waiter.map_err(ticket::Refusal::label);
-        let relay = open.envelope.as_ref().and_then(Envelope::sender);
-        let window = RelayWindow::over(relay.and_then(|node| self.nodes.distance(node)));
         relay::answer(frames, waiter, (open.window, window), |waiter, relayed| {
             let speaks = WorkerProtocol::parse(&open.speaks);
             let overrides = Overrides::parse(&open.host, &open.server_key, open.streams_max);

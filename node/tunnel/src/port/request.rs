@@ -106,6 +106,16 @@ impl WorkerPort {
         link_number: u64,
         pipelined: Option<PipelinedOpen>,
     ) -> Option<TunnelError> {
+        if self.is_retired() {
+            if let Some(result) = self
+                .request_resume_by_active(to, secret, link_number, pipelined)
+                .await
+            {
+                return result;
+            }
+            sleep(RESUME_REQUEST).await;
+            return None;
+        }
         let order = OpenTunnel {
             ticket: secret.encode(),
             urls: self.dial_addresses(to),
@@ -302,6 +312,9 @@ impl WorkerPort {
         message: &NodeMessage,
         deadline: Instant,
     ) -> (NodeId, Outcome) {
+        if self.is_retired() {
+            return (node, Outcome::NotAttached);
+        }
         let left = deadline.saturating_duration_since(clock::now());
         if node == self.at().node {
             let passed = self.pass_here(worker, message.clone(), Some(left));

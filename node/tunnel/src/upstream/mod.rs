@@ -33,10 +33,13 @@ use futures::FutureExt;
 use keeper::Keeper;
 use pontoon_net::io::coalescer::Coalescer;
 use pontoon_net::link;
+use pontoon_net::socket::UnixStream;
 use pontoon_net::{clock, tasks};
 use pontoon_peer::relay::Rejection;
 use pontoon_proto::connect::WorkerProtocol;
 use pontoon_proto::id::RequestId;
+use pontoon_proto::id::WorkerId;
+use pontoon_proto::reload::{CloseTunnels, close_tunnels::Of, id_bytes, order::Order};
 use pontoon_proto::worker::node_message::Message;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::EndReason;
@@ -144,7 +147,9 @@ impl Upstream {
 
     /// Returns a session's tunnel after its client connection has left. It waits for the next one, or closes.
     pub fn park(&self, tunnel: Tunnel, chance: ResumeChance) {
-        self.pool.park(tunnel, chance);
+        if !self.port.is_retired() {
+            self.pool.park(tunnel, chance);
+        }
     }
 
     /// Tells a session's sidecar that it has a client here, on each of its tunnels.
@@ -153,6 +158,8 @@ impl Upstream {
             .tunnels_of(id)
             .iter()
             .for_each(|tunnel| tunnel.link.report_in_use());
+        self.port
+            .order_retired(Some(id), || Order::InUse(id_bytes(id.to_bytes())));
     }
 
     /// Closes the tunnels of a session that has ended.
@@ -160,6 +167,47 @@ impl Upstream {
         self.pool.end(id, CloseReason::SessionEnded(reason));
         if reason != Some(EndReason::WorkerLost) {
             self.port.history.ended(id);
+        }
+        self.port.order_retired(Some(id), || {
+            close_order(
+                Of::Session(id_bytes(id.to_bytes())),
+                CloseReason::SessionEnded(reason),
+            )
+        });
+    }
+
+    /// Closes all tunnels to a worker.
+    fn end_worker(&self, worker: WorkerId, reason: CloseReason) {
+        self.pool.end_all(Some(worker), reason);
+        self.port.order_retired(None, || {
+            close_order(Of::Worker(id_bytes(worker.to_bytes())), reason)
+        });
+    }
+
+    /// In a retired process, carries out an order of the active one about tunnels.
+    pub fn obey(&self, order: &Order, stream: Option<UnixStream>) {
+        match (order, stream) {
+            (Order::Link(open), Some(stream)) => self.port.accept_link(open, stream),
+            (Order::InUse(id), _) => RequestId::from_slice(id)
+                .into_iter()
+                .for_each(|id| self.report_in_use(id)),
+            (Order::CloseTunnels(close), _) => {
+                let reason = if close.is_key_revoked {
+                    CloseReason::KeyRevoked
+                } else {
+                    CloseReason::SessionEnded(EndReason::from_label(&close.end_reason))
+                };
+                match &close.of {
+                    Some(Of::Session(id)) => RequestId::from_slice(id)
+                        .into_iter()
+                        .for_each(|id| self.pool.end(id, reason)),
+                    Some(Of::Worker(id)) => WorkerId::from_slice(id)
+                        .into_iter()
+                        .for_each(|id| self.pool.end_all(Some(id), reason)),
+                    None => {}
+                }
+            }
+            _ => {}
         }
     }
 
@@ -278,4 +326,16 @@ impl Upstream {
         self.port.history.tunnel(state.destination(), close, lasted);
         driver::log_close(state, close, lasted);
     }
+}
+
+fn close_order(of: Of, reason: CloseReason) -> Order {
+    let end_reason = match reason {
+        CloseReason::SessionEnded(Some(reason)) => reason.label().to_owned(),
+        _ => String::new(),
+    };
+    Order::CloseTunnels(CloseTunnels {
+        of: Some(of),
+        end_reason,
+        is_key_revoked: reason == CloseReason::KeyRevoked,
+    })
 }

@@ -19,7 +19,7 @@ const PARKED_MAX: usize = 4;
 const PARKED_TOTAL_MAX: usize = 10_000;
 
 /// How long a tunnel stays parked. Its session may live for minutes longer, and each tunnel costs the worker a connection.
-const PARKED_FOR: Duration = Duration::from_secs(10);
+pub(super) const PARKED_FOR: Duration = Duration::from_secs(10);
 
 /// The number of expendable tunnels to one worker at which the older half is closed. Their links then serve new sessions without
 /// a dial. A batch wakes each process once, where single closes would cost as much as the dials.
@@ -205,8 +205,8 @@ impl Pool {
         }
     }
 
-    /// Drops tunnels that have been parked for too long.
-    pub(super) fn sweep(&self) {
+    /// Drops the tunnels that have been parked for `age`.
+    pub(super) fn sweep(&self, age: Duration) {
         let State {
             entries,
             parked,
@@ -214,9 +214,7 @@ impl Pool {
         } = &mut *self.0.lock();
         *parked = 0;
         for entry in entries.values_mut() {
-            entry
-                .parked
-                .retain(|parked| parked.since.elapsed() < PARKED_FOR);
+            entry.parked.retain(|parked| parked.since.elapsed() < age);
             *parked += entry.parked.len();
         }
         expendable.retain(|_, sessions| {

@@ -40,7 +40,7 @@ pub(super) async fn run(upstream: Arc<Upstream>) {
             () = port.stop.cancelled() => break,
             _ = sweep.tick() => {}
         }
-        pool.sweep();
+        pool.sweep(super::pool::PARKED_FOR);
         upstream.dials.sweep();
         port.dial_queue.sweep();
         // Its reads and writes would use up the cooperative budget of this task, and the last links would starve.
@@ -54,7 +54,12 @@ pub(super) async fn run(upstream: Arc<Upstream>) {
             });
         }
     }
-    pool.end_all(None, CloseReason::NodeStopping);
+    if port.is_retired() {
+        pool.sweep(Duration::ZERO);
+        port.close_all_links();
+    } else {
+        pool.end_all(None, CloseReason::NodeStopping);
+    }
 }
 
 async fn watch_region(upstream: Arc<Upstream>, region: RegionId) {
@@ -86,7 +91,7 @@ async fn watch_region(upstream: Arc<Upstream>, region: RegionId) {
             _ = keys.tick() => {
                 port.drain_invalid_keys(region);
                 for worker in port.cut_off_workers(region) {
-                    upstream.pool.end_all(Some(worker), CloseReason::KeyRevoked);
+                    upstream.end_worker(worker, CloseReason::KeyRevoked);
                     port.close_links(worker);
                 }
                 continue;
@@ -105,7 +110,7 @@ fn apply(upstream: &Upstream, region: RegionId, effect: Effect) {
         // A control stream that stays open ends at its next check.
         Effect::WorkerEvicted { worker } => {
             let reason = CloseReason::SessionEnded(Some(EndReason::Operator));
-            upstream.pool.end_all(Some(worker), reason);
+            upstream.end_worker(worker, reason);
             let refused = Refused {
                 reason: refused::Reason::WorkerId.into(),
                 text: "an operator evicted this worker".to_owned(),

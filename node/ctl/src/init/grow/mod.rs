@@ -1,6 +1,6 @@
 //! `pontoon init` on an existing node: gives it its own addresses, so that other nodes can join it, or a function domain (O-INI-4).
 //!
-//! [`edit`] changes the text of its configuration. This file checks the result, restarts the node, and reverts a change that fails.
+//! [`edit`] changes the text of its configuration. This file checks the result, reloads or restarts the node, and reverts a change that fails.
 
 mod edit;
 
@@ -18,6 +18,7 @@ use crate::target::Target;
 use edit::Change;
 use pontoon_net::text;
 use pontoon_proto::admin as pb;
+use pontoon_proto::reload::{Reply, reply::Result as Outcome};
 use pontoon_schema::node_config::Raw;
 use semver::Version;
 use std::fs;
@@ -54,7 +55,7 @@ pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
     let config = source::parse(&new);
     let mut report = match public_ip {
         None if new == old => format!(
-            "Node {} is already configured to {}. If it has not been restarted since, restart it.\n",
+            "Node {} is already configured to {}. If it has not been reloaded since, run `pontoon node reload`.\n",
             config.name, changes[0]
         ),
         Some(public_ip) if new == old && is_advertised => {
@@ -161,7 +162,7 @@ fn require_free(address: SocketAddr) -> Result<SocketAddr, CommandError> {
     })
 }
 
-/// Checks and installs the new configuration, and returns a line about the restart.
+/// Checks and installs the new configuration, and returns a line about the reload or restart.
 async fn replace(
     directory: &Path,
     new: &str,
@@ -190,11 +191,29 @@ async fn replace(
             warning.replace(&*staged.path.to_string_lossy(), "node.toml")
         ));
     }
+    staged.install(&path)?;
+    let reply = crate::reload::request(&path, None)
+        .await
+        .unwrap_or_else(|error| Reply::new(Outcome::Failed, error.text));
+    match reply.result() {
+        Outcome::Reloaded => {
+            return Ok("The node was reloaded, and its streams continue.\n".to_owned());
+        }
+        Outcome::Invalid | Outcome::Failed => {
+            Staged::write(&path, &old)?.install(&path)?;
+            return Err(CommandError::new(
+                Code::Other,
+                format!("{}\nThe old configuration is back.", reply.text),
+            ));
+        }
+        Outcome::NotNow | Outcome::NeedsRestart | Outcome::Unchanged => note(&format!(
+            "cannot reload the node: {}",
+            reply.text.lines().next().unwrap_or_default()
+        )),
+    }
     let Some(manager) = service.manager().await else {
-        staged.install(&path)?;
         return Ok("Neither systemd nor `pontoon init` has started the node as this user, so restart it yourself now.\n".to_owned());
     };
-    staged.install(&path)?;
     note(&format!(
         "restarting the node, which first waits for its calls in flight; if you interrupt this, start it with: {}",
         service.start_command()

@@ -3,6 +3,7 @@
 
 mod files;
 mod options;
+mod packets;
 mod processes;
 mod sock_diag;
 mod sockets;
@@ -10,6 +11,7 @@ mod usage;
 
 pub use files::*;
 pub use options::*;
+pub use packets::*;
 pub use processes::*;
 pub use sockets::*;
 pub use usage::*;

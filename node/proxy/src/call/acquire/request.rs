@@ -115,5 +115,6 @@ pub(in crate::call) fn for_slot<J: SessionService>(
         eligible: Eligible::All,
         model: None,
         releasing: Vec::new(),
+        is_admitted: call.admitted_at().is_some(),
     }
 }

@@ -4,6 +4,8 @@ use super::buffer_budget::{Reservation, User};
 use crate::call::Call;
 use crate::call::exchange::Exchange;
 use crate::call::exchange::body::Source;
+use crate::call::in_flight::Phase;
+use crate::call::stop::Stop;
 use bytes::Bytes;
 use http::HeaderMap;
 use http::header::{CONTENT_LENGTH, EXPECT};
@@ -51,18 +53,19 @@ impl AsRef<[u8]> for Buffer {
     }
 }
 
-/// Reads the request's body, which can still be forwarded afterwards. `None` if the client has left.
+/// Reads the request's body, which can still be forwarded afterwards.
 ///
 /// # Errors
 ///
-/// `BodyTooLarge` above `max` bytes, `RateExceeded` if the budget stays used up, and `BodyTimeout`.
+/// `BodyTooLarge` above `max` bytes, `RateExceeded` if the budget stays used up, and `BodyTimeout`. After
+/// [`Stop::Paused`], the exchange has the whole body again.
 pub(crate) async fn read<J: SessionService>(
     call: &Call<'_, J>,
     exchange: &mut Exchange,
     user: User,
     max: usize,
     limits: Limits,
-) -> Result<Option<Bytes>, Fault> {
+) -> Result<Bytes, Stop> {
     let mut buffer = Buffer::default();
     let filled = fill(call, &mut buffer, exchange, user, max, limits).await;
     if let Some(reservation) = &mut buffer.reservation {
@@ -73,14 +76,18 @@ pub(crate) async fn read<J: SessionService>(
     match filled {
         Ok(Filled::Whole(trailers)) => {
             exchange.body = Some(Source::Buffered(read.clone(), trailers));
-            Ok(Some(read))
+            Ok(read)
         }
-        Ok(Filled::Left) => Ok(None),
+        Ok(Filled::Left) => Err(Stop::Left),
+        Ok(Filled::Paused) => {
+            exchange.body = exchange.body.take().map(|rest| rest.after(read));
+            Err(Stop::Paused)
+        }
         Err(_) if limits == Limits::Stream => {
             exchange.body = exchange.body.take().map(|rest| rest.after(read));
-            Ok(Some(Bytes::new()))
+            Ok(Bytes::new())
         }
-        Err(fault) => Err(fault),
+        Err(fault) => Err(fault.into()),
     }
 }
 
@@ -114,10 +121,12 @@ async fn fill<J: SessionService>(
         let deadline =
             start + TIMEOUT + Duration::from_secs((buffer.bytes.len() / RATE_MIN) as u64);
         let timed_out = |_| Fault::BodyTimeout;
-        let frame = match timeout_at(deadline, poll_fn(|cx| source.poll_data(cx)))
-            .await
-            .map_err(timed_out)?
-        {
+        let frame = tokio::select! {
+        biased;
+        () = call.registration.reached(Phase::Paused) => return Ok(Filled::Paused),
+        frame = timeout_at(deadline, poll_fn(|cx| source.poll_data(cx))) => frame.map_err(timed_out)?,
+        };
+        let frame = match frame {
             Some(Ok(frame)) => frame,
             Some(Err(_)) => return Ok(Filled::Left),
             None => {
@@ -138,6 +147,11 @@ async fn fill<J: SessionService>(
                 biased;
                 reserved = timeout(reservation_timeout, call.cx.buffers.reserve(user, most)) => reserved.ok(),
                 () = exchange.client_leaves() => return Ok(Filled::Left),
+                () = call.registration.reached(Phase::Paused) => {
+                    exchange.body.iter_mut().for_each(|source| source.release(frame.len()));
+                    buffer.bytes.extend_from_slice(&frame);
+                    return Ok(Filled::Paused);
+                }
             };
             start += began.elapsed();
             if buffer.reservation.is_some() {
@@ -169,4 +183,6 @@ enum Filled {
     Whole(Option<Box<HeaderMap>>),
     /// The client has left.
     Left,
+    /// A reload has paused this process.
+    Paused,
 }

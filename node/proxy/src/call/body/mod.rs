@@ -66,9 +66,7 @@ pub(super) async fn read<J: SessionService>(
         fields = pontoon_llm::fields_in_query(parts.uri.query().unwrap_or_default());
     } else {
         let user = (caller.tenant, caller.owner);
-        let body = buffer::read(call, exchange, user, BODY_MAX, limits)
-            .await?
-            .ok_or(Stop::Left)?;
+        let body = buffer::read(call, exchange, user, BODY_MAX, limits).await?;
         // With conflicting content types, the worker might use a different one than the node.
         let content_type = parts.headers.get(CONTENT_TYPE).cloned();
         let mut types = parts.headers.get_all(CONTENT_TYPE).iter();

@@ -16,9 +16,9 @@ use tokio::time::Instant;
 const STRICT_PIN_KEPT_FOR: Duration = Duration::from_secs(3_600);
 
 /// A call's use of its session. The connection stays in the session while this exists.
-pub(in crate::call) struct SessionHold<M: SessionHandle> {
+pub(crate) struct SessionHold<M: SessionHandle> {
     connection: Arc<Connection<M>>,
-    pub(in crate::call) joined: Arc<M>,
+    pub(crate) joined: Arc<M>,
 }
 
 impl<M: SessionHandle> Connection<M> {
@@ -26,6 +26,9 @@ impl<M: SessionHandle> Connection<M> {
     /// its own session, because it may not know the id (C-LSN-4). With `keeps_strict`, a strict pin extends that time.
     pub(crate) fn pinned_until(&self, keeps_strict: bool) -> Instant {
         let state = self.state();
+        if let Some(retired) = &state.retired {
+            return retired.kept_until(state.calls.idle_since);
+        }
         let memberships = state.memberships.values();
         let times = memberships.filter_map(|membership| membership.pinned_until(&state.pins));
         times.fold(state.kept_until(keeps_strict), Instant::max)
@@ -80,6 +83,9 @@ impl<M: SessionHandle> Connection<M> {
     /// Leaves all sessions of a closed connection, each once its last call has ended. Each call reports for itself whether it
     /// was interrupted, because a client may close after a complete response while the call is still open here.
     pub(crate) fn close(&self, reason: CloseReason) {
+        if let Some(retired) = &mut self.state().retired {
+            retired.is_closed = true;
+        }
         if reason == CloseReason::Rebalanced {
             // They are left by `linger`.
             let state = self.state();
@@ -129,7 +135,7 @@ impl<M: SessionHandle> Connection<M> {
     }
 
     /// Records and acquires a session that was just joined.
-    pub(in crate::call) fn hold_new(
+    pub(crate) fn hold_new(
         self: &Arc<Self>,
         joined: &Arc<M>,
         request: &CallRequest,
@@ -214,8 +220,20 @@ impl<M: SessionHandle> Membership<M> {
 }
 
 impl<M: SessionHandle> SessionHold<M> {
+    /// Sets the request with which the connection would resume the session.
+    pub(crate) fn replace_request(&self, request: CallRequest) {
+        if let Some(membership) = self
+            .connection
+            .state()
+            .memberships
+            .get_mut(&self.joined.id())
+        {
+            membership.request = request;
+        }
+    }
+
     /// The connection's handle on the session. It differs from the call's own after a suspension.
-    pub(in crate::call) fn current(&self) -> Arc<M> {
+    pub(crate) fn current(&self) -> Arc<M> {
         let state = self.connection.state();
         let membership = state.memberships.get(&self.joined.id());
         Arc::clone(membership.map_or(&self.joined, |membership| &membership.joined))

@@ -8,6 +8,7 @@
 //! | [`cookies`] | send each session's cookie once |
 //! | [`silence`] | suspend the sessions of a silent client, whose requests then wait at [`Gates`] |
 //! | [`rebalance`] | decide whether the client should move to another region |
+//! | [`snapshot`], [`retired`] | move this state to the active process during a reload |
 
 mod abandoned;
 mod calls;
@@ -16,10 +17,12 @@ mod joining;
 mod memberships;
 pub(super) mod pin;
 mod rebalance;
+mod retired;
 mod silence;
+mod snapshot;
 
 pub(super) use joining::{Failed, Joining, Pinned};
-pub(super) use memberships::SessionHold;
+pub(crate) use memberships::SessionHold;
 pub(crate) use rebalance::Due;
 
 use super::cached_auth::CachedAuth;
@@ -84,6 +87,8 @@ struct State<M: SessionHandle> {
     cached_auth: Option<Arc<CachedAuth>>,
     /// The cached identity headers of the last call.
     identity_headers: Option<Arc<IdentityHeaders>>,
+    /// Set once the active process has its sessions and pins.
+    retired: Option<Box<retired::Retired>>,
 }
 
 /// A session that this connection has joined.
@@ -122,6 +127,7 @@ impl<M: SessionHandle> Connection<M> {
                 rebalancing: Rebalancing::new(now),
                 cached_auth: None,
                 identity_headers: None,
+                retired: None,
             }),
             wasted_calls: Arc::default(),
             streams: Streams::default(),

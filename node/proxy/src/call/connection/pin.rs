@@ -9,8 +9,10 @@
 //!    └──────forget──────┘   a failed open is not cached
 //! ```
 
+use crate::call::user;
 use pontoon_auth::SessionScope;
 use pontoon_proto::id::{FunctionId, RequestId, TenantId, VersionId};
+use pontoon_proto::reload::{self as pb, id_bytes};
 use pontoon_raft::directory::command::Owner;
 use std::collections::BTreeMap;
 
@@ -184,6 +186,60 @@ impl<O> Pins<O> {
     pub(crate) fn ended(&mut self, key: &Key, session: RequestId) {
         if self.get(key).is_some_and(|pin| pin.is(session)) {
             self.by_key.remove(key);
+        }
+    }
+}
+
+/// The pins in a reload's snapshot, which has no opens in flight.
+impl<O> Pins<O> {
+    pub(super) fn encode(&self) -> Vec<pb::Pin> {
+        let of_key = |key: &Key| pb::Pin {
+            user: Some(user::encode(key.tenant, key.owner, key.function, key.reach)),
+            version: id_bytes(key.version.map(VersionId::to_bytes)),
+            forwarded_for: key.forwarded_for,
+            ..pb::Pin::default()
+        };
+        let pins = self
+            .by_key
+            .iter()
+            .filter_map(|(key, entry)| match entry.pin {
+                Pin::Opening(_) => None,
+                Pin::Session(id) => Some(pb::Pin {
+                    session: id_bytes(id.to_bytes()),
+                    is_identified: entry.is_identified,
+                    is_strict: entry.is_strict,
+                    has_grpc_calls: entry.has_grpc_calls,
+                    ..of_key(key)
+                }),
+            });
+        pins.chain(self.unreported.iter().map(of_key)).collect()
+    }
+
+    pub(super) fn restore(&mut self, pins: &[pb::Pin]) {
+        for (pin, user) in pins
+            .iter()
+            .filter_map(|pin| Some((pin, user::decode(pin.user.as_ref())?)))
+        {
+            let key = Key {
+                function: user.function,
+                version: VersionId::from_slice(&pin.version),
+                tenant: user.tenant,
+                owner: user.owner,
+                reach: user.reach,
+                forwarded_for: pin.forwarded_for,
+            };
+            let Some(id) = RequestId::from_slice(&pin.session) else {
+                self.defer_report(&key);
+                continue;
+            };
+            let entry = Entry {
+                pin: Pin::Session(id),
+                is_identified: pin.is_identified,
+                is_strict: pin.is_strict,
+                has_grpc_calls: pin.has_grpc_calls,
+                used: 0,
+            };
+            self.by_key.insert(Box::new(key), Box::new(entry));
         }
     }
 }

@@ -6,6 +6,7 @@ use super::joining::WeakJoining;
 use super::{Connection, State};
 use crate::call::Context;
 use crate::call::connection::pin::{Entry, Pin};
+use crate::call::in_flight::Phase;
 use pontoon_net::clock;
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::tasks::{self, Kind};
@@ -69,7 +70,7 @@ impl Rebalancing {
 
 impl<M: SessionHandle> State<M> {
     /// Whether a close would lose a session.
-    fn needs_connection(&self, sessions: &impl SessionService) -> bool {
+    pub(super) fn needs_connection(&self, sessions: &impl SessionService) -> bool {
         let is_live = |id: RequestId| match self.memberships.get(&id) {
             Some(membership) => !membership.has_ended(),
             None => sessions.mobility(id) != Mobility::Ended,
@@ -98,7 +99,7 @@ impl<M: SessionHandle> Connection<M> {
 
     /// When the connection should close, if at all.
     pub(crate) fn rebalance_due<J: SessionService>(&self, cx: &Context<J>) -> Option<Due> {
-        if !self.has_calls.load(Ordering::Relaxed) {
+        if !self.has_calls.load(Ordering::Relaxed) || cx.in_flight.has_reached(Phase::Paused) {
             return None;
         }
         let state = &mut self.state().rebalancing;

@@ -15,6 +15,7 @@ use pontoon_net::clock;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::RequestId;
+use pontoon_proto::reload::Presence;
 use pontoon_scheduler::{CallRequest, SessionHandle, SessionService};
 use pontoon_tunnel::{Hold, Purpose};
 use std::sync::Arc;
@@ -44,12 +45,18 @@ impl<M: SessionHandle> Connection<M> {
     /// Whether the connection has a live session, or a pin that it stays open for.
     pub(crate) fn has_session<J: SessionService>(&self, cx: &Context<J>) -> bool {
         let state = self.state();
+        if let Some(retired) = &state.retired {
+            return retired.status.has_session;
+        }
         state.memberships.values().any(|one| !one.has_ended())
             || cx.limits.keeps_pinned && clock::now() < state.kept_until(cx.has_spare_connections())
     }
 
     /// Suspends the connection's sessions, and ends all calls outside them. A repeat catches a session that has opened meanwhile.
     pub(crate) fn suspend<J: SessionService<Handle = M>>(self: &Arc<Self>, cx: &Arc<Context<J>>) {
+        if self.report_presence(|presence| presence.max(Presence::Silent)) {
+            return;
+        }
         let mut kept = Vec::new();
         let mut leaving = Vec::new();
         let was_silent;
@@ -97,6 +104,13 @@ impl<M: SessionHandle> Connection<M> {
         is_gone: bool,
         holds: &mut Vec<Hold>,
     ) {
+        self.report_presence(|presence| {
+            if is_gone {
+                Presence::Gone
+            } else {
+                presence.min(Presence::Silent)
+            }
+        });
         if !is_gone {
             holds.clear();
         } else if holds.is_empty() {
@@ -111,6 +125,7 @@ impl<M: SessionHandle> Connection<M> {
 
     /// Starts the resumes of the suspended sessions, because the client is back.
     pub(crate) fn wake(&self) {
+        self.report_presence(|_| Presence::Present);
         self.state().calls.silent = None;
         // A session that has been idle for long enough needs no resume.
         let now = clock::now();

@@ -16,6 +16,7 @@ pub(crate) mod body;
 mod failover;
 pub(crate) mod flow;
 pub(crate) mod h2_sink;
+mod hand_off;
 mod health_report;
 pub(crate) mod interim;
 pub(crate) mod joined;
@@ -186,6 +187,15 @@ impl Exchange {
         self.body.as_ref().is_some_and(|body| !body.is_end())
     }
 
+    /// Whether the request has no body, also after an attempt.
+    fn is_bodyless(&self) -> bool {
+        match (&self.body, &self.up) {
+            (Some(body), _) => body.is_end(),
+            (None, Some(up)) => up.was_empty(),
+            (None, None) => true,
+        }
+    }
+
     /// Whether the worker's response headers have been sent to the client.
     pub(super) fn is_answered(&self) -> bool {
         self.down.is_some()
@@ -270,7 +280,7 @@ impl Exchange {
 
     /// Gives the request a share of its connection's window, once its caller is authenticated.
     pub(super) fn admit(&mut self, streams: &Streams) {
-        if matches!(self.responder, Responder::H2(_)) && !self.share.is_counted() {
+        if !matches!(self.responder, Responder::H1(_)) && !self.share.is_counted() {
             self.share = streams.add();
         }
     }
@@ -298,11 +308,7 @@ impl Exchange {
         mut rewrite: impl FnMut(&mut HeaderMap) + Send,
     ) -> impl Future<Output = End> + Send {
         async move {
-            let bodyless = match (&self.body, &self.up) {
-                (Some(body), _) => body.is_end(),
-                (None, Some(up)) => up.was_empty(),
-                (None, None) => true,
-            };
+            let bodyless = self.is_bodyless();
             self.head_only = request.method() == Method::HEAD;
             self.repeats = stream.is_reused() && request.method().is_idempotent();
             let sent = match stream {
@@ -407,7 +413,7 @@ impl Exchange {
             _ if !is_grpc || len.is_some() => EarlyEnd::Never,
             (Some(_), _) => EarlyEnd::BetweenMessages(Messages::default()),
             (None, Responder::H2(_)) => EarlyEnd::Anywhere,
-            (None, Responder::H1(_)) => EarlyEnd::Never,
+            (None, Responder::H1(_) | Responder::Forwarded(_)) => EarlyEnd::Never,
         };
         let sink = match self.responder.begin(head, ends) {
             Ok(sink) => sink,
@@ -495,8 +501,8 @@ impl Exchange {
         let mut listens = true;
         let mut end_timer = None;
         let mut unread_timer = None;
-        let is_http1_call =
-            matches!(self.responder, Responder::H1(_)) && status != StatusCode::SWITCHING_PROTOCOLS;
+        let is_http1_call = !matches!(self.responder, Responder::H2(_))
+            && status != StatusCode::SWITCHING_PROTOCOLS;
         let both = poll_fn(|cx| {
             let carried = self.poll_both(cx, &mut listens);
             self.watch_progress();

@@ -6,8 +6,10 @@ use super::interim::Interim;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use h2::Reason;
+use h2::RecvStream;
 use h2::server::SendResponse;
 use http::header::CONTENT_LENGTH;
+use http::header::{CONNECTION, HeaderName, UPGRADE};
 use http::{HeaderMap, HeaderValue, Response, StatusCode, Version};
 use hyper::upgrade::OnUpgrade;
 use pontoon_net::io::pipe;
@@ -26,6 +28,72 @@ pub(crate) enum Responder {
     H2(SendResponse<Bytes>),
     /// To an HTTP/1.1 connection.
     H1(Http1),
+    /// To a retired process, which has the client's HTTP/1.1 connection.
+    Forwarded(Box<Forwarded>),
+}
+
+/// The extension of a response that begins a WebSocket in a session.
+#[derive(Clone, Copy)]
+pub(crate) struct SessionWebSocket;
+
+/// The extension of a response from the active process: whether a pin needs the connection.
+#[derive(Clone, Copy)]
+pub(crate) struct IsPinned(pub(crate) bool);
+
+/// The HTTP/2 stream on which a retired process waits for an HTTP/1.1 response.
+pub(crate) struct Forwarded {
+    pub(crate) respond: SendResponse<Bytes>,
+    /// The client's bytes after the upgrade, if it has asked for one.
+    pub(crate) upgraded: Option<RecvStream>,
+    pub(crate) is_pinned: Box<dyn Fn() -> bool + Send + Sync>,
+}
+
+impl Forwarded {
+    /// The headers for what HTTP/2 can't express.
+    const PINNED: HeaderName = HeaderName::from_static("pontoon-pinned");
+    const UPGRADE: HeaderName = HeaderName::from_static("pontoon-upgrade");
+    const IN_SESSION: HeaderName = HeaderName::from_static("pontoon-in-session");
+
+    /// Prepares a response for the stream, and returns the stream.
+    fn encode<B>(&mut self, response: &mut Response<B>) -> &mut SendResponse<Bytes> {
+        let extensions = response.extensions();
+        let is_pinned = extensions
+            .get()
+            .map_or_else(&self.is_pinned, |IsPinned(is_pinned)| *is_pinned);
+        let is_in_session = extensions.get::<SessionWebSocket>().is_some();
+        let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+        let headers = response.headers_mut();
+        headers.insert(Self::PINNED, u16::from(is_pinned).into());
+        headers.insert(Self::IN_SESSION, u16::from(is_in_session).into());
+        headers.remove(Self::UPGRADE);
+        headers.remove(CONNECTION);
+        if let Some(protocol) = headers.remove(UPGRADE).filter(|_| is_upgrade) {
+            headers.insert(Self::UPGRADE, protocol);
+            *response.status_mut() = StatusCode::OK;
+        }
+        &mut self.respond
+    }
+
+    /// Restores a response in the retired process.
+    pub(super) fn decode(response: &mut Response<()>) {
+        let mut is_set = |name| {
+            response
+                .headers_mut()
+                .remove(name)
+                .is_some_and(|value| value == "1")
+        };
+        let is_pinned = is_set(Self::PINNED);
+        if is_set(Self::IN_SESSION) {
+            response.extensions_mut().insert(SessionWebSocket);
+        }
+        response.extensions_mut().insert(IsPinned(is_pinned));
+        let headers = response.headers_mut();
+        if let Some(protocol) = headers.remove(Self::UPGRADE) {
+            headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+            headers.insert(UPGRADE, protocol);
+            *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+        }
+    }
 }
 
 /// An HTTP/1.1 connection that waits for its response.
@@ -48,6 +116,7 @@ impl Responder {
     pub(crate) fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<Option<Reason>> {
         match self {
             Responder::H2(respond) => respond.poll_reset(cx).map(Result::ok),
+            Responder::Forwarded(forwarded) => forwarded.respond.poll_reset(cx).map(|_| None),
             Responder::H1(Http1 { reply, .. }) => match reply {
                 Some(reply) => reply.poll_closed(cx).map(|()| None),
                 None => Poll::Pending,
@@ -63,7 +132,11 @@ impl Responder {
 
     /// Whether an HTTP/1.1 upgrade is possible.
     pub(crate) fn switches(&self) -> bool {
-        matches!(self, Responder::H1(http1) if http1.upgrade.is_some())
+        match self {
+            Responder::H2(_) => false,
+            Responder::H1(http1) => http1.upgrade.is_some(),
+            Responder::Forwarded(forwarded) => forwarded.upgraded.is_some(),
+        }
     }
 
     /// Sends an interim response, if the client can receive it.
@@ -72,6 +145,9 @@ impl Responder {
         match self {
             Responder::H2(respond) => {
                 let _gone = respond.send_informational(interim);
+            }
+            Responder::Forwarded(forwarded) => {
+                let _gone = forwarded.respond.send_informational(interim);
             }
             // `100 Continue` is sent by the connection itself.
             Responder::H1(Http1 {
@@ -91,44 +167,57 @@ impl Responder {
     }
 
     /// Sends the response headers. `ends` is whether they end the stream.
-    pub(crate) fn begin(&mut self, head: Response<()>, ends: bool) -> Result<Sink, Option<Reason>> {
-        match self {
-            Responder::H2(respond) => respond
-                .send_response(head, ends)
-                .map(|stream| Sink::H2(H2Sink::response(stream)))
-                .map_err(|error| error.reason()),
+    pub(crate) fn begin(
+        &mut self,
+        mut head: Response<()>,
+        ends: bool,
+    ) -> Result<Sink, Option<Reason>> {
+        let respond = match self {
+            Responder::H2(respond) => respond,
+            Responder::Forwarded(forwarded) => forwarded.encode(&mut head),
             Responder::H1(http1) => {
                 let (mut writer, reader) = pipe::pipe();
                 if ends {
                     writer.finish(None);
                 }
                 http1.reply(head.map(|()| reader))?;
-                Ok(Sink::Pipe(writer))
+                return Ok(Sink::Pipe(writer));
             }
-        }
+        };
+        respond
+            .send_response(head, ends)
+            .map(|stream| Sink::H2(H2Sink::response(stream)))
+            .map_err(|error| error.reason())
     }
 
     /// Sends a complete response. `trailers` follow the body; they are omitted over HTTP/1.1.
     pub(crate) fn send_all(&mut self, response: Response<Bytes>, trailers: Option<HeaderMap>) {
         let (head, body) = response.into_parts();
+        let mut head = Response::from_parts(head, ());
         // Errors are ignored: they only mean that the client has disconnected.
-        match self {
+        let (respond, trailers) = match self {
             Responder::H1(http1) => {
-                let _gone = http1.reply(Response::from_parts(head, pipe::whole(body)));
+                let _gone = http1.reply(head.map(|()| pipe::whole(body)));
+                return;
             }
-            Responder::H2(respond) => {
-                let ends = body.is_empty() && trailers.is_none();
-                let head = Response::from_parts(head, ());
-                let Ok(mut stream) = respond.send_response(head, ends) else {
-                    return;
-                };
-                if !body.is_empty() {
-                    let _gone = stream.send_data(body, trailers.is_none());
-                }
-                if let Some(trailers) = trailers {
-                    let _gone = stream.send_trailers(trailers);
-                }
+            Responder::H2(respond) => (respond, trailers),
+            Responder::Forwarded(forwarded) => {
+                // HTTP/1.1 would get this header from its codec.
+                head.headers_mut()
+                    .entry(CONTENT_LENGTH)
+                    .or_insert(body.len().into());
+                (forwarded.encode(&mut head), None)
             }
+        };
+        let ends = body.is_empty() && trailers.is_none();
+        let Ok(mut stream) = respond.send_response(head, ends) else {
+            return;
+        };
+        if !body.is_empty() {
+            let _gone = stream.send_data(body, trailers.is_none());
+        }
+        if let Some(trailers) = trailers {
+            let _gone = stream.send_trailers(trailers);
         }
     }
 
@@ -142,6 +231,11 @@ impl Responder {
             Responder::H2(_) => {
                 let sink = self.begin(head, false)?;
                 Ok(Box::pin(std::future::ready(Some((body, sink)))))
+            }
+            Responder::Forwarded(forwarded) => {
+                let source = Source::H2(forwarded.upgraded.take().ok_or(None)?);
+                let sink = self.begin(head, false)?;
+                Ok(Box::pin(std::future::ready(Some((source, sink)))))
             }
             Responder::H1(http1) => {
                 let upgrade = http1.upgrade.take().ok_or(None)?;
@@ -159,7 +253,7 @@ impl Responder {
                 respond.send_reset(reason);
                 true
             }
-            Responder::H1(_) => false,
+            Responder::H1(_) | Responder::Forwarded(_) => false,
         }
     }
 }

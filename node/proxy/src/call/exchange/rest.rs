@@ -104,7 +104,7 @@ impl Exchange {
             return;
         };
         let is_ours_to_read = match (&self.responder, &request) {
-            (Responder::H2(_), _) => true,
+            (Responder::H2(_) | Responder::Forwarded(_), _) => true,
             (Responder::H1(_), Source::Raw(_)) => is_answered,
             // The connection lingers by itself.
             (Responder::H1(_), _) => false,

@@ -5,6 +5,7 @@
 
 use super::flow::Flow;
 use super::pending_response::PendingResponse;
+use super::responder::SessionWebSocket;
 use super::{End, Exchange, HeadersOutcome};
 use crate::call::rewrite::headers;
 use base64::Engine as _;
@@ -24,10 +25,6 @@ const VERSION: HeaderName = HeaderName::from_static("sec-websocket-version");
 
 /// The constant that a server appends to the key before hashing it (RFC 6455 1.3).
 const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-
-/// The extension of a response that begins a WebSocket in a session.
-#[derive(Clone, Copy)]
-pub(crate) struct SessionWebSocket;
 
 /// The upgrade that a client has requested.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -118,9 +118,7 @@ async fn mint<J: SessionService>(
         return Err(CallError::because(Fault::NotAuthorized, reason).into());
     };
     let user = (caller.tenant, caller.owner);
-    let body = buffer::read(call, exchange, user, BODY_MAX, Limits::Reject)
-        .await?
-        .ok_or(Stop::Left)?;
+    let body = buffer::read(call, exchange, user, BODY_MAX, Limits::Reject).await?;
     let wanted = match parse(&body) {
         Ok(wanted) => wanted,
         Err(problem) => return Ok(invalid(&problem)),

@@ -6,9 +6,9 @@
 use super::headers::items;
 use crate::call::Origin;
 use crate::proxies::Proxies;
+use aws_lc_rs::digest::{Context, SHA256};
 use http::HeaderMap;
 use http::header::{FORWARDED, HeaderName};
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, SocketAddr};
 
 const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -21,7 +21,15 @@ pub(crate) fn hash(headers: &HeaderMap) -> u64 {
         .into_iter()
         .chain(headers.get_all(FORWARDED));
     values.fold(0, |hash, value| {
-        BuildHasherDefault::<DefaultHasher>::new().hash_one((hash, value))
+        // A reload passes the result to another build, so the standard library's hash would not do.
+        let mut next = Context::new(&SHA256);
+        next.update(&u64::to_le_bytes(hash));
+        next.update(value.as_bytes());
+        next.finish()
+            .as_ref()
+            .first_chunk()
+            .copied()
+            .map_or(0, u64::from_le_bytes)
     })
 }
 

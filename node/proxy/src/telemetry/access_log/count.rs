@@ -36,7 +36,12 @@ impl AccessLog {
         }
     }
 
-    fn finished(&self, request: &request::Parts, ending: &Ending, summary: &Summary) -> Finished {
+    pub(super) fn finished(
+        &self,
+        request: &request::Parts,
+        ending: &Ending,
+        summary: &Summary,
+    ) -> Finished {
         let outcome = summary.outcome;
         // A server with a broken engine still responds to these.
         let is_probe =

@@ -6,9 +6,12 @@
 //!
 //! It contains no secrets: no headers except ids, no query string, and no error text written by a peer.
 
+mod carried;
 mod count;
 mod line;
 mod span;
+
+pub(crate) use carried::count_carried;
 
 use super::counters::Counters;
 use super::log_limiter::LogLimiter;
@@ -19,6 +22,7 @@ use pontoon_llm::{Report, Tokens};
 use pontoon_net::clock;
 use pontoon_net::traces::{self, Span};
 use pontoon_proto::id::{FunctionId, KeyId, RequestId, VersionId};
+use pontoon_proto::reload::CallSummary;
 use pontoon_proto::trace::Trace;
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -52,6 +56,8 @@ pub(crate) struct AccessLog {
     pub(crate) is_cheap: bool,
     /// It holds a slot itself, from its first attempt on.
     pub(crate) is_stateless: bool,
+    /// This process has retired during the call, so the active one counts it.
+    pub(crate) is_carried: bool,
 
     /// When the wait for a worker began; set once the caller is authorized for the function.
     pub(crate) admitted_at: Option<Instant>,
@@ -108,6 +114,7 @@ impl AccessLog {
             is_model_function: false,
             is_cheap: false,
             is_stateless: false,
+            is_carried: false,
 
             version: None,
             session: None,
@@ -144,7 +151,7 @@ impl AccessLog {
         self.response_at = Some(clock::now());
     }
 
-    /// Counts and logs a finished call. `bytes` are those sent to the worker and to the client.
+    /// Counts and logs a finished call. `bytes` are those sent to the worker and to the client. Returns the summary of a carried call.
     pub(crate) fn finish(
         mut self,
         request: &request::Parts,
@@ -153,9 +160,12 @@ impl AccessLog {
         ending: &Ending,
         bytes: (u64, u64),
         report: Option<Report>,
-    ) {
+    ) -> Option<Box<CallSummary>> {
         let summary = self.summarize(ending, bytes, report.as_ref());
         self.count(request, ending, &summary, counters);
+        let carried = self
+            .is_carried
+            .then(|| carried::summarize(self.finished(request, ending, &summary), ending, bytes));
         self.model = self.model.take().or_else(|| report?.model);
         // A method is a token, so each byte is a character.
         let method = request.method.as_str();
@@ -168,6 +178,7 @@ impl AccessLog {
         if self.is_logged(ending, &summary, log_limiter, counters) {
             self.write_line(method, path, ending, summary);
         }
+        carried
     }
 
     /// Completes the entry, and decides its outcome.

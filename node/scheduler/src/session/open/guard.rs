@@ -287,7 +287,9 @@ impl Sessions {
     /// Cancels an open in the background, for as long as a late copy of it could be applied.
     fn cancel_in_background(&self, group: Group<Directory>, id: RequestId, cancel: Command) {
         self.0.waiters.forget(id);
+        let counted = self.0.cancels.token();
         tasks::spawn(Kind::Worker, "open cancel", async move {
+            let _counted = counted;
             if let Err(error) = group.propose(cancel, timeouts::CANCEL).await {
                 tracing::warn!(session = %id, %error, "cancelling the open of a session was not confirmed; the group rejects late copies of the open by their age");
             }

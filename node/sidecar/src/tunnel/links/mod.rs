@@ -128,7 +128,9 @@ impl Links {
     /// The time since this node's last bytes on any of its working tunnels. One link of each path is pinged every second.
     pub(crate) fn silence_of(&self, node: NodeBoot) -> Option<Duration> {
         let tunnels = self.tunnels.lock();
-        let to_node = tunnels.values().filter(|tunnel| tunnel.entry_node == node);
+        let to_node = tunnels.values().filter(|tunnel| {
+            tunnel.entry_node.node == node.node && tunnel.entry_node.boot <= node.boot
+        });
         to_node
             .filter_map(|tunnel| tunnel.handle.as_ref()?.silence())
             .min()

@@ -1,0 +1,193 @@
+//! The active process counts, limits and ends the calls that retired ones carry.
+
+use super::Single;
+use crate::support::small_cluster::{Call, WITHIN, create_function};
+use crate::support::{cli, ops, turn, wait};
+use serde_json::Value;
+
+const STATELESS: [&str; 3] = ["--stateless", "--slots", "2"];
+
+fn sum(rows: &Value, field: &str) -> u64 {
+    let rows = rows["rows"].as_array().expect("rows");
+    rows.iter().filter_map(|row| row[field].as_u64()).sum()
+}
+
+#[test]
+fn o_rld_3_carried_call_keeps_its_slot_and_counts_once() {
+    let _turn = turn();
+    let mut single = Single::start(&STATELESS);
+    let first = single.hold("/held-1");
+    single.node.reload();
+
+    // The other slot stays in use, and a third call waits.
+    let second = single.hold("/held-2");
+    let waiting = single.call("/held-3");
+    let waiting_calls = || {
+        ops::page(&single.node.member.ops, "/metrics").filter(|(_, page)| {
+            page.lines().any(|line| {
+                line.contains("waiting") && line.contains("version") && line.ends_with(" 1")
+            })
+        })
+    };
+    wait::until(WITHIN, "a call waits", waiting_calls);
+    single.node.reload();
+    let listed = single.node.await_retired(2);
+    assert_eq!(
+        Vec::from_iter(listed.iter().map(|process| process["calls"].as_u64())),
+        [0, 2, 1].map(Some),
+        "{listed:?}"
+    );
+    assert_eq!(
+        listed[2]["users"][0],
+        format!("key {}", single.function.key_id)
+    );
+    assert_eq!(single.node.ask(&["node", "show", "n1"])["calls"], 3);
+    assert_eq!(single.worker.count("/held-3"), 0);
+
+    for (call, path) in [
+        (first, "/held-1"),
+        (second, "/held-2"),
+        (waiting, "/held-3"),
+    ] {
+        single.worker.release(path);
+        call.returns(200);
+        assert_eq!(single.worker.count(path), 1);
+    }
+    assert_eq!(single.worker.peak(), 2);
+    single.node.await_retired(0);
+    assert_eq!(single.node.later_processes().len(), 1);
+    assert_eq!(sum(&single.node.ask(&["usage"]), "calls"), 3);
+    let (_, page) = ops::page(&single.node.member.ops, "/metrics").expect("metrics");
+    let succeeded = page
+        .lines()
+        .filter(|line| line.starts_with("pontoon_function_calls_total") && !line.ends_with(" 0"));
+    assert_eq!(
+        Vec::from_iter(succeeded.filter_map(|line| line.rsplit(' ').next())),
+        ["3"],
+        "{page}"
+    );
+}
+
+#[test]
+fn o_rld_3_waiting_calls_are_not_charged_again() {
+    let _turn = turn();
+    let mut single = Single::start(&["--stateless", "--slots", "1"]);
+    let mut calls = vec![single.hold("/held-0")];
+    for number in 1..4 {
+        calls.push(single.call(&format!("/held-{number}")));
+        wait::until(WITHIN, "the call has arrived", || {
+            (single.node.ask(&["node", "show", "n1"])["calls"] == number + 1).then_some(())
+        });
+    }
+    // They would not pass this limit any more.
+    single.node.ask(&[
+        "tenant",
+        "limit",
+        &single.function.tenant,
+        "--sessions",
+        "1",
+    ]);
+    single.node.reload();
+
+    single.call("/new").returns(429);
+    for _ in &calls {
+        let mut paths = (0..4).map(|number| format!("/held-{number}")).cycle();
+        single
+            .worker
+            .release(&wait::until(WITHIN, "the worker has a call", || {
+                paths
+                    .by_ref()
+                    .take(4)
+                    .find(|path| single.worker.holds(path))
+            }));
+    }
+    calls.into_iter().for_each(|call| drop(call.returns(200)));
+}
+
+#[test]
+fn o_rld_3_session_end_revocation_and_deadline_abort_carried_calls() {
+    let _turn = turn();
+    let mut single = Single::start(&["--slots", "4"]);
+    let aborted = |single: &Single, call: Call, path: &str| {
+        assert_eq!(call.response().0, 502);
+        wait::until(WITHIN, "the worker's connection closes", || {
+            (!single.worker.holds(path)).then_some(())
+        });
+    };
+
+    let call = single.hold("/held-ended");
+    let sessions = single.node.ask(&["session", "list"]);
+    single.node.reload();
+    single.node.reload();
+    assert_eq!(
+        single.node.ask(&["session", "list"])[0]["slot"],
+        sessions[0]["slot"]
+    );
+    single.node.ask(&[
+        "session",
+        "end",
+        sessions[0]["request_id"].as_str().expect("an id"),
+    ]);
+    aborted(&single, call, "/held-ended");
+
+    let _late = single.hold("/held-late");
+    single.node.reload();
+    let output = cli::run(
+        single
+            .node
+            .reload_with(&single.node.settings)
+            .args(["--deadline", "1s"]),
+    );
+    assert!(
+        output.contains("only reread its certificates") && output.contains("end within 1s"),
+        "{output}"
+    );
+    single.node.await_retired(0);
+    wait::until(WITHIN, "the worker's connection closes", || {
+        (!single.worker.holds("/held-late")).then_some(())
+    });
+
+    let call = single.hold("/held-revoked");
+    single.node.reload();
+    // Another tenant's key is not affected.
+    let other = create_function(&single.node.member, "other", &STATELESS);
+    single.node.ask(&["key", "revoke", &other.key_id]);
+    assert!(single.worker.holds("/held-revoked"));
+    single.node.ask(&["key", "revoke", &single.function.key_id]);
+    aborted(&single, call, "/held-revoked");
+}
+
+#[test]
+fn o_rld_4_fifth_retired_process_needs_one_without_a_stream_or_a_deadline() {
+    let _turn = turn();
+    let mut single = Single::start(&["--stateless", "--slots", "8"]);
+    // An idle connection keeps the first process.
+    let idle = crate::support::raw::Connection::open(&single.node.member.client);
+    assert_eq!(
+        idle.exchange("POST", "/short", &single.function.keys(&[]))
+            .status,
+        200
+    );
+    single.node.reload();
+    let mut calls = Vec::new();
+    for number in 0..4 {
+        calls.push(single.hold(&format!("/held-{number}")));
+        single.node.reload();
+    }
+    let listed = single.node.await_retired(4);
+    assert!(
+        listed
+            .iter()
+            .all(|process| process["pid"] != single.node.member.process().pid()),
+        "{listed:?}"
+    );
+
+    let error = cli::fail(75, &mut single.node.changed());
+    assert!(error.contains("--deadline"), "{error}");
+    cli::run(single.node.changed().args(["--deadline", "10m"]));
+    for (number, call) in calls.into_iter().enumerate() {
+        single.worker.release(&format!("/held-{number}"));
+        call.returns(200);
+    }
+    single.node.await_retired(0);
+}
