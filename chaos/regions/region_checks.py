@@ -120,6 +120,7 @@ class Journey:
         self.check_local_transfer(US, in_us)
         self.check_restriction()
         self.check_rolling_restart()
+        self.check_reloads()
         self.check_loss()
         return self.passed
 
@@ -229,6 +230,28 @@ class Journey:
             wait_until("the cluster is healthy", is_healthy)
         self.check_delay("each client is back in its region", lambda: all(servers(region) == {region.server} for region in REGIONS))
         await_calls(loads)
+        self.check_loads(loads)
+
+    def check_reloads(self) -> None:
+        """The clients keep their connections, and each node stays in DNS."""
+
+        def connections() -> list[str]:
+            return [on(region.client, "ss -Htn state established '( dport = :443 )' | awk '{ print $3, $4 }'") for region in REGIONS]
+
+        loads = [Load(region, "channel", self.variables) for region in REGIONS]
+        await_calls(loads)
+        before = connections()
+        for region, other in zip(REGIONS, [*REGIONS[1:], REGIONS[0]], strict=True):
+            on(region.server, r"printf '\n[log]\nfilter = \"info,h2=warn\"\n' >>/etc/pontoon/node.toml")
+            with ThreadPoolExecutor(1) as pool:
+                reload = pool.submit(on, region.server, "pontoon node reload")
+                addresses = {resolve(region, other.server)}
+                while not reload.done():
+                    addresses.add(resolve(region, other.server))
+            self.report(reload.result().startswith("The node runs "), f"the node in {region.name} is reloaded: {reload.result().strip()}")
+            self.report(addresses == {region.server}, f"it stays in DNS meanwhile: {sorted(addresses)}")
+        await_calls(loads)
+        self.report(connections() == before, f"each client still has its connection: {before}")
         self.check_loads(loads)
 
     def check_loss(self) -> None:
