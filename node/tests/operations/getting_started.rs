@@ -25,12 +25,13 @@ for n in 1 2 3; do ssh root@10.0.0.$n 'mount -t tmpfs run /run; mkdir -p /run/sy
 ";
 
 /// The systemd unit keys that may differ from Terraform's, because a package has no image, volume or secrets manager.
-const OWN: [&str; 11] = [
+const OWN: [&str; 12] = [
     "After",
     "Description",
     "Documentation",
     "Environment",
     "EnvironmentFile",
+    "ExecReload",
     "ExecStart",
     "Group",
     "InaccessiblePaths",
