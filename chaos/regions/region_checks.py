@@ -242,7 +242,7 @@ class Journey:
         await_calls(loads)
         before = connections()
         for region, other in zip(REGIONS, [*REGIONS[1:], REGIONS[0]], strict=True):
-            on(region.server, r"printf '\n[log]\nfilter = \"info,h2=warn\"\n' >>/etc/pontoon/node.toml")
+            on(region.server, "echo '# Any edit leads to a new process.' >>/etc/pontoon/node.toml")
             with ThreadPoolExecutor(1) as pool:
                 reload = pool.submit(on, region.server, "pontoon node reload")
                 addresses = {resolve(region, other.server)}
