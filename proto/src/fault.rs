@@ -125,6 +125,18 @@ pub enum Fault {
         /// Seconds, at least 1.
         retry_after: u32,
     },
+    /// C-ERR-8, for a user's own rate.
+    UserRateReached {
+        /// Seconds, at least 1.
+        retry_after: u32,
+    },
+    /// C-ERR-25.
+    NoTokensLeft {
+        /// The seconds until midnight in UTC.
+        retry_after: u32,
+    },
+    /// C-ERR-26.
+    MalformedUser,
 }
 
 /// Maximum `retry-after`, in seconds. Limits change, so a client should retry after an hour at the latest.
@@ -156,7 +168,7 @@ pub struct Row {
 
 impl Fault {
     /// Every kind of error, for tables and metrics; [`Fault::place`] gives an error's index.
-    pub const ALL: [Fault; 24] = [
+    pub const ALL: [Fault; 26] = [
         Fault::NoCredential,
         Fault::InvalidCredential,
         Fault::NotAuthorized,
@@ -181,12 +193,15 @@ impl Fault {
         Fault::BodyTooLarge,
         Fault::BodyTimeout,
         Fault::MalformedSessionName,
+        Fault::NoTokensLeft { retry_after: 1 },
+        Fault::MalformedUser,
     ];
 
     /// The index of this error in [`Fault::ALL`].
     pub fn place(self) -> usize {
         let alike = match self {
-            Fault::LimitReached { .. } => Fault::RateExceeded,
+            Fault::LimitReached { .. } | Fault::UserRateReached { .. } => Fault::RateExceeded,
+            Fault::NoTokensLeft { .. } => Fault::NoTokensLeft { retry_after: 1 },
             other => other,
         };
         // The list has every variant that can occur here.
@@ -252,7 +267,19 @@ impl Fault {
                 Worker,
                 "no_worker_in_time",
             ),
-            Fault::RateExceeded | Fault::LimitReached { .. } => (
+            Fault::NoTokensLeft { .. } => (
+                "exceeded daily token limit",
+                Code::ResourceExhausted,
+                Client,
+                "insufficient_quota",
+            ),
+            Fault::MalformedUser => (
+                "malformed user",
+                Code::InvalidArgument,
+                Client,
+                "malformed_user",
+            ),
+            Fault::RateExceeded | Fault::LimitReached { .. } | Fault::UserRateReached { .. } => (
                 "exceeded rate limit",
                 Code::ResourceExhausted,
                 Client,
@@ -345,7 +372,9 @@ impl Fault {
             blame,
             label,
             retry_after: match self {
-                Fault::LimitReached { retry_after } => Some(retry_after),
+                Fault::LimitReached { retry_after }
+                | Fault::UserRateReached { retry_after }
+                | Fault::NoTokensLeft { retry_after } => Some(retry_after),
                 Fault::RateExceeded | Fault::DirectoryUnavailable => Some(1),
                 _ => None,
             },

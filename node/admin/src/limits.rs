@@ -1,16 +1,26 @@
-//! Sets the session limits of tenants, and reports the usage of tenants and versions.
+//! Sets the limits of tenants and their users, and reports the usage of tenants and versions.
 
 use super::access::Caller;
 use super::version_settings::limit_change;
 
-use super::write::{Written, unknown};
+use super::write::{Written, atomic, unknown};
 use super::{Context, view};
 use pontoon_health::Counted;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{TenantId, VersionId};
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{Command, Limited, Tenant, Version};
+use pontoon_raft::catalog::command::{Command, Limited, Tenant, UserLimitChange, Version};
 use tonic::{Response, Status};
+
+/// One value of a [`UserLimitChange`].
+fn replacement(value: Option<u64>, inherits: bool) -> Result<Option<Option<u64>>, Status> {
+    if inherits && value.is_some() {
+        return Err(Status::invalid_argument(
+            "a user's limit can't be both set and inherited: omit one of the two fields",
+        ));
+    }
+    Ok((inherits || value.is_some()).then_some(value))
+}
 
 impl Context {
     pub(super) async fn set_tenant_limit(
@@ -19,11 +29,23 @@ impl Context {
         request: pb::SetTenantLimitRequest,
     ) -> Result<Response<pb::Tenant>, Status> {
         let id = self.tenant_named(&request.tenant)?;
-        let command = Command::SetLimit {
+        let mut commands = vec![Command::SetLimit {
             of: Limited::Tenant(id),
             change: limit_change(request.change.unwrap_or_default())?,
             actor: caller.actor.clone(),
-        };
+        }];
+        if let Some(change) = request.user_change {
+            commands.push(Command::SetUserLimit {
+                tenant: id,
+                change: UserLimitChange {
+                    rate: replacement(change.rate_per_minute, change.inherit_rate)?,
+                    tokens: replacement(change.tokens_per_day, change.inherit_tokens)?,
+                },
+                subject: change.subject,
+                actor: caller.actor.clone(),
+            });
+        }
+        let command = atomic(commands);
         let written = self
             .write_or_check(&caller, command, &id.to_string(), request.dry_run)
             .await?;

@@ -11,6 +11,7 @@ use pontoon_proto::id::{FunctionId, KeyId, TenantId};
 use pontoon_proto::peer::{UsageRequest, UsageRow};
 use pontoon_raft::catalog::Catalog;
 use std::cmp::Reverse;
+use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
 
@@ -61,10 +62,24 @@ impl Context {
         }
         let mut rows = sums.rows();
         rows.sort_by_key(|row| Reverse((row.slot_us, row.calls)));
+        let spent = self.activity.budgets.tokens_by_subject();
         Ok(pb::UsageReply {
             rows: rows
                 .into_iter()
-                .map(|row| with_names(&catalog, &query, row))
+                .map(|row| {
+                    let user = TenantId::from_slice(&row.tenant)
+                        .filter(|_| query.by_user)
+                        .map(|tenant| (tenant, Arc::from(row.subject.as_str())));
+                    let limit = user.as_ref().and_then(|(tenant, subject)| {
+                        catalog.limit_of_user(*tenant, subject).tokens
+                    });
+                    let used = limit.and(user).and_then(|user| spent.get(&user).copied());
+                    pb::Usage {
+                        budget_tokens: limit.unwrap_or(0),
+                        budget_tokens_used: used.unwrap_or(0),
+                        ..with_names(&catalog, &query, row)
+                    }
+                })
                 .collect(),
             since_unix: query.from_day * DAY,
             unheard,
@@ -99,5 +114,7 @@ fn with_names(catalog: &Catalog, query: &UsageRequest, row: UsageRow) -> pb::Usa
         cached_tokens: row.cached_tokens,
         output_tokens: row.output_tokens,
         calls_without_tokens: row.calls_without_tokens,
+        estimated_tokens: row.estimated_tokens,
+        ..pb::Usage::default()
     }
 }

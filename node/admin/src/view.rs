@@ -78,6 +78,16 @@ pub(super) fn tenant(catalog: &Catalog, tenant: &Tenant, sessions_now: u64) -> p
         limit: Some(limit(bounds)),
         sessions_now,
         suspended: catalog.suspended(tenant.id),
+        user_limits: catalog
+            .user_limits(tenant.id)
+            .into_iter()
+            .flatten()
+            .map(|(subject, limit)| pb::UserLimit {
+                subject: subject.clone(),
+                rate_per_minute: limit.rate,
+                tokens_per_day: limit.tokens,
+            })
+            .collect(),
     }
 }
 
@@ -115,6 +125,7 @@ pub(super) fn key_spec(catalog: &Catalog, key: KeySpec, actor: &str) -> pb::Key 
         revoked: key.revoked,
         one_session: key.one_session,
         may_mint: key.may_mint,
+        user_header: key.user_header,
         allow: key.allow,
         manage: matches!(key.kind, KeyKind::Client { .. }) && !key.no_manage,
         keeps_calls: key.revoked && catalog.aborted_at(key.id).is_none(),

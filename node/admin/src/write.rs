@@ -90,6 +90,7 @@ impl Context {
             may_mint: request.may_mint,
             allow: request.allow,
             no_manage: request.no_manage,
+            user_header: request.user_header.to_ascii_lowercase(),
             ..KeySpec::new(
                 KeyId::from_random(random::bytes()),
                 kind,

@@ -44,7 +44,7 @@ pub enum SessionScope {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Credential {
     /// A key of the catalog.
-    Key(Arc<Key>),
+    Key(Arc<Key>, KeyUser),
     /// A credential that a trust of the tenant accepts, with its subject and the rules of the trust.
     Token(Arc<str>, Arc<TrustRules>),
     /// A credential that the external authority has approved for some versions of the called function.
@@ -53,6 +53,17 @@ enum Credential {
     Session(Arc<SessionToken>, Owner),
     /// The record of one that another process of this node has accepted. It permits nothing.
     Recorded(Arc<directory::Credential>),
+}
+
+/// The user of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum KeyUser {
+    /// Its holder.
+    Holder,
+    /// Its holder, unless a request names another in this header.
+    InHeader(Arc<str>),
+    /// The one that a request has named.
+    Named(Arc<str>),
 }
 
 /// The result of validating a key against this replica.
@@ -159,7 +170,7 @@ impl Caller {
         };
         Ok(Self {
             tenant,
-            owner: owner(&[b"session token", &minter.0, token.subject.as_bytes()]),
+            owner: named_by(minter, &token.subject),
             may_manage: false,
             credential: Credential::Session(Arc::new(token), minter),
         })
@@ -175,10 +186,26 @@ impl Caller {
         }
     }
 
+    /// The header in which its key may name a user.
+    pub fn user_header(&self) -> Option<&str> {
+        match &self.credential {
+            Credential::Key(_, KeyUser::InHeader(name)) => Some(name),
+            _ => None,
+        }
+    }
+
+    /// Becomes the user whom that header names. The key keeps its rights.
+    pub fn name_user(&mut self, subject: &str) {
+        if let Credential::Key(_, user @ KeyUser::InHeader(_)) = &mut self.credential {
+            *user = KeyUser::Named(subject.into());
+            self.owner = named_by(self.owner, subject);
+        }
+    }
+
     /// Whether this credential covers a version of the function that it may invoke.
     pub fn may_run(&self, version: VersionId) -> bool {
         match &self.credential {
-            Credential::Key(_) | Credential::Token(..) | Credential::Session(..) => true,
+            Credential::Key(..) | Credential::Token(..) | Credential::Session(..) => true,
             Credential::Approved(approval, _) => approval.versions.contains(&version),
             Credential::Recorded(_) => false,
         }
@@ -205,7 +232,7 @@ impl Caller {
     /// The functions that it is limited to; empty if it is not limited, and `None` if it may call none.
     fn scope(&self) -> Option<&[FunctionId]> {
         match &self.credential {
-            Credential::Key(key) => match &key.kind {
+            Credential::Key(key, _) => match &key.kind {
                 KeyKind::Client { functions, .. } => Some(functions),
                 KeyKind::Worker { .. } | KeyKind::Admin(_) => None,
             },
@@ -246,7 +273,7 @@ impl Caller {
         function: FunctionId,
         version: Option<VersionId>,
     ) -> Option<[u8; 6]> {
-        let Credential::Key(key) = &self.credential else {
+        let Credential::Key(key, _) = &self.credential else {
             return None;
         };
         if !catalog.one_session(key.id) {
@@ -274,7 +301,7 @@ impl Caller {
     /// The key's id, if the credential is a key.
     pub fn key(&self) -> Option<KeyId> {
         match &self.credential {
-            Credential::Key(key) => Some(key.id),
+            Credential::Key(key, _) => Some(key.id),
             Credential::Token(..) | Credential::Approved(..) | Credential::Session(..) => None,
             Credential::Recorded(record) => record.key,
         }
@@ -298,8 +325,10 @@ impl Caller {
     /// Its credential, as the directory records it with a new session.
     pub fn recorded(&self) -> directory::Credential {
         let subject = match &self.credential {
-            Credential::Key(_) => None,
-            Credential::Token(subject, _) => Some(Arc::clone(subject)),
+            Credential::Key(_, KeyUser::Holder | KeyUser::InHeader(_)) => None,
+            Credential::Token(subject, _) | Credential::Key(_, KeyUser::Named(subject)) => {
+                Some(Arc::clone(subject))
+            }
             Credential::Approved(..) | Credential::Session(..) | Credential::Recorded(_) => {
                 Some(self.subject().into())
             }
@@ -313,7 +342,7 @@ impl Caller {
     /// Whether the credential has expired. `unix_now` is the wall clock in seconds.
     pub fn has_expired(&self, unix_now: u64) -> bool {
         match &self.credential {
-            Credential::Key(key) => key.has_expired(unix_now),
+            Credential::Key(key, _) => key.has_expired(unix_now),
             Credential::Token(..) | Credential::Approved(..) | Credential::Recorded(_) => false,
             Credential::Session(token, _) => token.expires_unix <= unix_now,
         }
@@ -322,13 +351,21 @@ impl Caller {
     /// The caller's subject, which workers receive as `nvcf-sub`.
     pub fn subject(&self) -> &str {
         match &self.credential {
-            Credential::Key(key) => &key.subject,
-            Credential::Token(subject, _) => subject,
+            Credential::Token(subject, _) | Credential::Key(_, KeyUser::Named(subject)) => subject,
+            Credential::Key(key, _) => &key.subject,
             Credential::Approved(approval, _) => &approval.subject,
             Credential::Session(token, _) => &token.subject,
             Credential::Recorded(record) => record.subject.as_deref().unwrap_or_default(),
         }
     }
+}
+
+/// The id of a user for workers, as `x-pontoon-owner`. They keep state under it, so it must never change.
+pub fn owner_id(tenant: TenantId, user: Owner) -> String {
+    format!(
+        "{:032x}",
+        u128::from_be_bytes(owner(&[b"worker", &tenant.to_bytes(), &user.0]).0)
+    )
 }
 
 /// A user's name for operators: the subject, or else the key.
@@ -366,6 +403,11 @@ fn owner(parts: &[&[u8]]) -> Owner {
     )
 }
 
+/// The user whom a key's owner has named, in a session token or a header.
+fn named_by(front_end: Owner, subject: &str) -> Owner {
+    owner(&[b"session token", &front_end.0, subject.as_bytes()])
+}
+
 fn key_owner(key: &Key) -> Owner {
     match key.subject.as_str() {
         "" => owner(&[b"key id", key.id.0.as_bytes()]),
@@ -389,7 +431,13 @@ fn validate_known(catalog: &Catalog, key: &Arc<Key>, unix_now: u64) -> KeyValida
             tenant: *tenant,
             owner: key_owner(key),
             may_manage: catalog.key_may_manage(key.id),
-            credential: Credential::Key(key.clone()),
+            credential: Credential::Key(
+                key.clone(),
+                catalog
+                    .user_header(key.id)
+                    .cloned()
+                    .map_or(KeyUser::Holder, KeyUser::InHeader),
+            ),
         }),
         KeyKind::Worker { .. } | KeyKind::Admin(_) => {
             KeyValidation::Rejected(Rejected::because(Fault::NotAuthorized, "not a client key"))

@@ -1,10 +1,12 @@
 //! The arguments of `pontoon tenant`, `key`, `function`, `version`, `apply`, `catalog`, `publish` and `link`.
 
 use super::args::{ApiArgs, ListArgs, Output};
+use super::values::{UserLimitValue, user_limit};
 use super::values::{count, lifetime, rate, weight};
 use super::version_flags::{Mutable, Policy, Switch};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
+use pontoon_schema::user_limits::Per;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -36,7 +38,7 @@ pub enum TenantVerb {
     Rename(Rename),
     /// Deletes a tenant that has no functions, sessions or valid keys.
     Delete(Named),
-    /// Limits a tenant's new sessions on all nodes, or shows the limits if no flag is given.
+    /// Limits a tenant's new sessions and each of its users on all nodes, or shows the limits if no flag is given.
     ///
     /// Limits without a flag keep their values. Resumed sessions are not limited.
     Limit {
@@ -44,6 +46,8 @@ pub enum TenantVerb {
         name: String,
         #[command(flatten)]
         limit: LimitArgs,
+        #[command(flatten)]
+        users: UserLimitArgs,
         /// Validate the request, but change nothing.
         #[arg(long)]
         dry_run: bool,
@@ -153,6 +157,21 @@ pub struct LimitArgs {
     pub burst: Option<u64>,
 }
 
+/// Limits of each user.
+#[derive(Args, Clone, Debug)]
+#[command(group = clap::ArgGroup::new("of_users").multiple(true))]
+pub struct UserLimitArgs {
+    /// New sessions and stateless calls of each user, for example 60/min; `none` for no limit.
+    #[arg(long, value_name = "N/min", value_parser = |text: &str| user_limit(text, Per::Minute), group = "of_users")]
+    pub user_rate: Option<UserLimitValue>,
+    /// Tokens of each user in a day in UTC, without cached input, for example 2M/day; `none` for no limit.
+    #[arg(long, value_name = "N/day", value_parser = |text: &str| user_limit(text, Per::Day), group = "of_users")]
+    pub user_tokens: Option<UserLimitValue>,
+    /// Apply those two flags only to this user. `inherit` as their value removes such an override.
+    #[arg(long, requires = "of_users", conflicts_with_all = ["sessions", "rate", "burst"], value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub subject: Option<String>,
+}
+
 /// What a key gives access to.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyKind {
@@ -204,6 +223,9 @@ pub enum KeyVerb {
         /// Let this client key mint session tokens and links, for a backend that must keep its key out of browsers.
         #[arg(long)]
         may_mint: bool,
+        /// Let this client key name its user in a request header, for a front end that many people share. It is trusted to name anyone.
+        #[arg(long, value_name = "HEADER", conflicts_with = "one_session", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        user_header: Option<String>,
         /// Let this client key manage the servers of --api openai versions: pull or delete models, and list all users' files.
         #[arg(long)]
         manage: bool,

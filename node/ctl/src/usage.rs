@@ -6,6 +6,7 @@ use super::reply::{CommandResult, into_reply, note};
 use super::table::{json, list};
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
+use pontoon_schema::user_limits::Per;
 use serde_json::json;
 
 const TOTALS: [&str; 7] = [
@@ -53,6 +54,12 @@ pub(super) async fn run(args: UsageArgs) -> CommandResult {
         columns.push("tenant");
     }
     columns.extend(TOTALS);
+    if reply.rows.iter().any(|row| row.estimated_tokens > 0) {
+        columns.push("estimated");
+    }
+    if reply.rows.iter().any(|row| row.budget_tokens > 0) {
+        columns.push("budget_today");
+    }
     let rows = reply.rows.iter().map(|row| {
         let seconds = row.slot_seconds.round() as u64;
         json!({
@@ -68,6 +75,8 @@ pub(super) async fn run(args: UsageArgs) -> CommandResult {
             "cached": row.cached_tokens,
             "output": row.output_tokens,
             "without_tokens": row.calls_without_tokens,
+"estimated": row.estimated_tokens,
+"budget_today": (row.budget_tokens > 0).then(|| format!("{}% of {}", row.budget_tokens_used.saturating_mul(100) / row.budget_tokens, Per::Day.show(row.budget_tokens))),
         })
     });
     note(&format!(

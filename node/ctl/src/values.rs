@@ -1,6 +1,7 @@
 //! Parses the values of CLI flags: weights, durations, regions, counts and rates. Each error describes the expected form.
 
 pub(super) use pontoon_net::duration::parse as duration;
+use pontoon_schema::user_limits::Per;
 use std::time::Duration;
 
 /// Reads `VERSION=WEIGHT`.
@@ -50,6 +51,25 @@ pub(super) fn count(text: &str) -> Result<u64, String> {
         _ => text
             .parse()
             .map_err(|_| "expected a whole number, or none for no limit".into()),
+    }
+}
+
+/// The value of a flag for a user's limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UserLimitValue {
+    /// 0 is no limit.
+    Own(u64),
+    /// The tenant's limit applies.
+    Inherited,
+}
+
+pub(super) fn user_limit(text: &str, per: Per) -> Result<UserLimitValue, String> {
+    match text {
+        "inherit" => Ok(UserLimitValue::Inherited),
+        _ => per
+            .parse(text)
+            .map(UserLimitValue::Own)
+            .ok_or_else(|| format!("expected {}", per.expected())),
     }
 }
 

@@ -81,6 +81,7 @@ const KEY: &[&str] = &[
     "expires_unix",
     "revoked",
     "may_mint",
+    "user_header",
     "allow",
     "manage",
 ];
@@ -200,9 +201,10 @@ async fn tenant(verb: TenantVerb) -> CommandResult {
         TenantVerb::Limit {
             name,
             limit,
+            users,
             dry_run,
             api,
-        } => limits::tenant(name, limit, dry_run, api).await,
+        } => limits::tenant(name, limit, users, dry_run, api).await,
         TenantVerb::Suspend(of) => entities::suspend(of, true).await,
         TenantVerb::Resume(of) => entities::suspend(of, false).await,
         TenantVerb::Rename(of) => entities::rename_tenant(of).await,
@@ -224,6 +226,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
             expires_in,
             one_session,
             may_mint,
+            user_header,
             manage,
             allow,
             api,
@@ -267,6 +270,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
                 }),
                 one_session,
                 may_mint,
+                user_header: user_header.unwrap_or_default(),
                 allow,
                 no_manage,
             };

@@ -1,5 +1,6 @@
 //! Bundles everything that a node learns from calls, and exchanges it with the other nodes in pings.
 
+use crate::budget::Budgets;
 use crate::call_counts::CallCounts;
 use crate::traffic::Traffic;
 use crate::workers::Reports;
@@ -15,6 +16,8 @@ pub struct Activity {
     pub traffic: Traffic,
     /// The stateless calls that are in flight or waiting.
     pub calls: CallCounts,
+    /// What the limited users have spent. The pings leave it out, because it can be large.
+    pub budgets: Budgets,
 }
 
 impl Activity {

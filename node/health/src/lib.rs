@@ -1,10 +1,11 @@
 //! Everything that a node learns from its calls: the health of workers, the traffic of functions, and the usage of users.
 //!
 //! Each call ends in one [`Outcome`]. [`workers`] finds those that fail, stall or are lost. [`traffic`] counts calls for metrics and
-//! findings, [`usage`] keeps the daily totals, and [`call_counts`] the calls in flight. An [`Activity`] bundles them, and
+//! findings, [`usage`] keeps the daily totals, [`budget`] those of limited users, and [`call_counts`] the calls in flight. An [`Activity`] bundles them, and
 //! exchanges them with the other nodes.
 
 mod activity;
+mod budget;
 mod call_counts;
 pub mod floor;
 mod outcome;
@@ -13,6 +14,7 @@ mod usage;
 mod workers;
 
 pub use activity::Activity;
+pub use budget::{Allowance, Budget, Budgets};
 pub use call_counts::{CallCounts, Counted, CountedCall, slots_ceded, user_key};
 pub use outcome::{CallFailure, End, Ending, Facts, GRPC_SERVER_ERRORS, Outcome};
 pub use traffic::{

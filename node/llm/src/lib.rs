@@ -2,9 +2,10 @@
 //!
 //! The [`table`] has a row for each endpoint. A [`route`] is the row of one request, and [`management`] recognizes the owner's routes
 //! in any spelling. [`fields`] reads a request's model, its stored [`object`] and its [`prompt`]. [`lists`], [`progress`],
-//! [`events`] and [`tokens`] read responses.
+//! [`events`] and [`tokens`] read responses, and an [`estimate`] replaces missing counts.
 
 mod changes;
+mod estimate;
 mod events;
 mod fields;
 mod lists;
@@ -20,6 +21,7 @@ mod table;
 mod tokens;
 
 pub use changes::{ChangeFields, UNLOAD_BYTES_MAX, read as read_change, upload_path};
+pub use estimate::Estimator;
 pub use events::ErrorEvent;
 pub use fields::{
     Fields, Reading, in_body as fields_in_body, in_query as fields_in_query,

@@ -205,6 +205,11 @@ impl TokenReader {
         }
     }
 
+    /// Whether the response is text.
+    pub fn is_readable(&self) -> bool {
+        self.is_readable
+    }
+
     /// Reads the next part of the body.
     pub fn observe(&mut self, mut data: &[u8]) {
         while self.is_readable && !data.is_empty() {
@@ -234,7 +239,7 @@ impl TokenReader {
     }
 
     /// The counts of a stream that is not `is_whole`, or that ends in an error, apply only if they were final.
-    pub fn finish(mut self, is_whole: bool) -> Report {
+    pub fn finish(&mut self, is_whole: bool) -> Report {
         self.search();
         let is_final = self.events.error.is_none()
             && !(self.has_several && self.has_timings)
@@ -245,7 +250,7 @@ impl TokenReader {
                 .tokens()
                 .or(self.native.tokens())
                 .filter(|_| is_final),
-            model: self.model,
+            model: self.model.clone(),
         }
     }
 

@@ -74,9 +74,24 @@ impl Bucket {
         self.level = self.level.saturating_sub(TOKEN);
     }
 
+    /// Takes several tokens, with a debt of at most one burst.
+    pub fn take_many(&mut self, tokens: u64, rate: Rate) {
+        self.level = (self.level - i128::from(tokens) * TOKEN).max(-rate.top());
+    }
+
+    /// The number of whole tokens at the last refill.
+    pub fn tokens(&self) -> u64 {
+        u64::try_from(self.level / TOKEN).unwrap_or(0)
+    }
+
     /// Time until there is a token, counted from the last refill; zero when there is one.
     pub fn wait(&self, rate: Rate) -> Duration {
-        let missing = (TOKEN - self.level).max(0);
+        self.wait_for(1, rate)
+    }
+
+    /// The same for this many tokens.
+    pub fn wait_for(&self, tokens: u64, rate: Rate) -> Duration {
+        let missing = (i128::from(tokens) * TOKEN - self.level).max(0);
         let per_nano = i128::from(rate.per_1000s.max(1));
         let nanos = (missing + per_nano - 1) / per_nano;
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))

@@ -36,9 +36,9 @@ pub use pings::Gossip;
 pub use route::Detour;
 pub use serve::regions_applied;
 pub use serve::{
-    AdmitHandler, ClosesHandler, DiagnoseHandler, DiagnosisFile, EndCallsHandler, GreetHandler,
-    HandOverHandler, Handlers, PassHandler, ReachHandler, RecallHandler, RelayHandler,
-    TrafficHandler, UsageHandler, incoming, serve,
+    AdmitHandler, BudgetsHandler, ClosesHandler, DiagnoseHandler, DiagnosisFile, EndCallsHandler,
+    GreetHandler, HandOverHandler, Handlers, PassHandler, ReachHandler, RecallHandler,
+    RelayHandler, TrafficHandler, UsageHandler, incoming, serve,
 };
 
 use arc_swap::ArcSwap;
@@ -403,6 +403,19 @@ impl Peers {
         request.envelope = Some(self.envelope());
         self.call(to, Class::Rest, within, |channel| async move {
             peer_client(channel).usage(request).await
+        })
+    }
+
+    /// Requests a page of the totals of users' budgets. The envelope is filled in here.
+    pub fn budgets_at(
+        &self,
+        to: NodeId,
+        mut request: pb::BudgetRequest,
+        within: Duration,
+    ) -> BoxFuture<'static, Result<pb::BudgetPage, Unreachable>> {
+        request.envelope = Some(self.envelope());
+        self.call(to, Class::Rest, within, |channel| async move {
+            peer_client(channel).budgets(request).await
         })
     }
 

@@ -85,6 +85,9 @@ pub type ClosesHandler = Arc<dyn Fn(&pb::ClosesRequest) -> pb::ClosesReply + Sen
 /// Ends the calls at this node that a request selects.
 pub type EndCallsHandler = Arc<dyn Fn(&pb::EndCallsRequest) -> pb::EndCallsReply + Send + Sync>;
 
+/// Returns a page of the totals of users' budgets.
+pub type BudgetsHandler = Arc<dyn Fn(&pb::BudgetRequest) -> pb::BudgetPage + Send + Sync>;
+
 /// Reads this node's daily totals.
 pub type UsageHandler =
     Arc<dyn Fn(pb::UsageRequest) -> BoxFuture<'static, io::Result<pb::UsageRows>> + Send + Sync>;
@@ -126,6 +129,8 @@ pub struct Handlers {
     pub end_calls: EndCallsHandler,
     /// The daily totals.
     pub usage: UsageHandler,
+    /// The totals of users' budgets.
+    pub budgets: BudgetsHandler,
     /// The calls of the last hour.
     pub traffic: TrafficHandler,
     /// Returns idle credits.
@@ -522,6 +527,16 @@ impl Peer for PeerService {
         let rows = (self.handlers.usage)(request.into_inner()).await;
         rows.map(Response::new)
             .map_err(|error| Status::internal(error.to_string()))
+    }
+
+    async fn budgets(
+        &self,
+        request: Request<pb::BudgetRequest>,
+    ) -> Result<Response<pb::BudgetPage>, Status> {
+        let caller = request.extensions().get::<Caller>();
+        self.peers
+            .admit(caller, request.get_ref().envelope.as_ref())?;
+        Ok(Response::new((self.handlers.budgets)(request.get_ref())))
     }
 
     async fn traffic(

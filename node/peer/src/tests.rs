@@ -113,6 +113,7 @@ pub(super) fn start(
         admit: Arc::new(|_| async { Err(Status::unavailable("not here")) }.boxed()),
         data_dir_id: [7; 16],
         closes: Arc::new(|_| pb::ClosesReply::default()),
+        budgets: Arc::new(|_| pb::BudgetPage::default()),
         usage: Arc::new(|_| async { Ok(pb::UsageRows::default()) }.boxed()),
         traffic: Arc::new(|_| pb::TrafficReply::default()),
         recall: Arc::new(|_| ()),

@@ -4,5 +4,6 @@ pub mod delegation;
 pub mod node_config;
 pub mod old_defaults;
 mod records;
+pub mod user_limits;
 
 pub use records::{CATALOG_FILE_MAX, EXPORT_MAX, PUBLISHED_GRACE, derived_id};

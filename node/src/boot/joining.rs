@@ -297,6 +297,7 @@ fn handlers_while_joining(identity: &Arc<Identity>) -> Handlers {
         data_dir_id: identity.data_dir_id(),
         closes: Arc::new(|_| pb::ClosesReply::default()),
         end_calls: Arc::new(|_| Default::default()),
+        budgets: Arc::new(|_| Default::default()),
         usage: Arc::new(|_| async { Ok(pb::UsageRows::default()) }.boxed()),
         traffic: Arc::new(|_| pb::TrafficReply::default()),
         recall: Arc::new(|_| ()),

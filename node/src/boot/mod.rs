@@ -12,6 +12,7 @@
 mod absences;
 mod addresses;
 mod binary;
+mod budgets;
 mod client_probes;
 mod clients;
 mod command;

@@ -216,6 +216,7 @@ pub(super) async fn run(
     cluster.stop().await;
     threads.stop().await;
     parts.activity.traffic.daily.save().await;
+    parts.activity.budgets.save().await;
     traces::stop().await;
     tracing::info!("stopped");
     ended

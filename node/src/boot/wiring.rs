@@ -111,6 +111,10 @@ impl Parts {
         });
         let usage = activity.traffic.daily.clone();
         usage.start(&config.data_dir);
+        activity.budgets.start(&config.data_dir);
+        let following =
+            super::budgets::follow_nodes(activity.budgets.clone(), cluster.clone(), peers.clone());
+        tasks::spawn(Kind::Critical, "budgets of nodes", following);
         let sessions = Sessions::start(
             upstream.clone(),
             limiter,
@@ -232,6 +236,10 @@ impl Parts {
                     let daily = daily.clone();
                     async move { daily.read(request).await }.boxed()
                 })
+            },
+            budgets: {
+                let budgets = self.activity.budgets.clone();
+                Arc::new(move |request| budgets.page(request))
             },
             traffic: {
                 let traffic = self.activity.traffic.clone();
@@ -369,6 +377,7 @@ impl Parts {
             authority: self.authority.clone(),
             sessions: self.sessions.clone(),
             balancer: Arc::new(self.balancer.clone()),
+            budgets: self.activity.budgets.clone(),
             in_flight: self.in_flight.clone(),
             absences: super::absences::watch(self, self.drain.stages().listener()),
             installer: self.config.clients.installer.then(|| {

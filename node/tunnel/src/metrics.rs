@@ -33,11 +33,13 @@ const CONNECT_RESULTS: [(&str, &str); 8] = [
 ];
 
 /// The reasons for rejecting a new session (C-ERR-8): a limit, or a full queue.
-pub const OPENS_REFUSED: [&str; 5] = [
+pub const OPENS_REFUSED: [&str; 7] = [
     "tenant_sessions",
     "tenant_rate",
     "version_sessions",
     "version_rate",
+    "user_rate",
+    "user_tokens",
     "queue",
 ];
 

@@ -1006,6 +1006,41 @@ pub struct Tenant {
     /// If true, its calls are rejected.
     #[prost(bool, tag = "5")]
     pub suspended: bool,
+    /// The limits of its users: first those of all, and then those of single subjects.
+    #[prost(message, repeated, tag = "6")]
+    pub user_limits: ::prost::alloc::vec::Vec<UserLimit>,
+}
+/// The limits of each user of a tenant, or of those with one subject.
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UserLimit {
+    /// Empty for all users.
+    #[prost(string, tag = "1")]
+    pub subject: ::prost::alloc::string::String,
+    /// New sessions and stateless calls per minute; 0: no limit. If omitted, a subject has the tenant's.
+    #[prost(uint64, optional, tag = "2")]
+    pub rate_per_minute: ::core::option::Option<u64>,
+    /// Tokens per day in UTC; 0: no limit. If omitted, a subject has the tenant's.
+    #[prost(uint64, optional, tag = "3")]
+    pub tokens_per_day: ::core::option::Option<u64>,
+}
+/// Changes such limits. Omitted values stay as they are.
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UserLimitChange {
+    /// Empty for all users.
+    #[prost(string, tag = "1")]
+    pub subject: ::prost::alloc::string::String,
+    /// At most 60,000,000; 0: no limit.
+    #[prost(uint64, optional, tag = "2")]
+    pub rate_per_minute: ::core::option::Option<u64>,
+    /// At most 10^15; 0: no limit.
+    #[prost(uint64, optional, tag = "3")]
+    pub tokens_per_day: ::core::option::Option<u64>,
+    /// Gives the subject the tenant's rate again. It excludes `rate_per_minute`.
+    #[prost(bool, tag = "4")]
+    pub inherit_rate: bool,
+    /// Gives the subject the tenant's tokens again. It excludes `tokens_per_day`.
+    #[prost(bool, tag = "5")]
+    pub inherit_tokens: bool,
 }
 /// Selects the tenant to suspend or resume.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1081,6 +1116,9 @@ pub struct SetTenantLimitRequest {
     /// Validate the request, but change nothing.
     #[prost(bool, tag = "3")]
     pub dry_run: bool,
+    /// The limits of its users to change. Needs format 13.
+    #[prost(message, optional, tag = "4")]
+    pub user_change: ::core::option::Option<UserLimitChange>,
 }
 /// Selects a page of tenants.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1243,6 +1281,9 @@ pub struct CreateKeyRequest {
     /// On versions with the API openai, this client key and its tokens may use only the routes of a guest.
     #[prost(bool, tag = "10")]
     pub no_manage: bool,
+    /// Lets this client key name its user in the request header with this name. It excludes `one_session`, and needs format 13.
+    #[prost(string, tag = "11")]
+    pub user_header: ::prost::alloc::string::String,
 }
 /// A credential of a client, a worker or an operator, without its secret.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1298,6 +1339,9 @@ pub struct Key {
     /// Whether it was revoked without aborting its calls.
     #[prost(bool, tag = "17")]
     pub keeps_calls: bool,
+    /// The header in which it may name its user.
+    #[prost(string, tag = "18")]
+    pub user_header: ::prost::alloc::string::String,
 }
 /// A new key and its secret.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2120,6 +2164,15 @@ pub struct Usage {
     /// Calls of `--api openai` versions whose successful response has reported no tokens.
     #[prost(uint64, tag = "12")]
     pub calls_without_tokens: u64,
+    /// The tokens that were estimated for the budgets of users, because a server had reported none. The other fields exclude them.
+    #[prost(uint64, tag = "13")]
+    pub estimated_tokens: u64,
+    /// By user: the daily limit of tokens; 0 if there is none.
+    #[prost(uint64, tag = "14")]
+    pub budget_tokens: u64,
+    /// By user: the part of it that is used today, whatever the period. If users share a subject, it is that of the highest.
+    #[prost(uint64, tag = "15")]
+    pub budget_tokens_used: u64,
 }
 pub mod admin_client {
     use crate::grpc::{self, Answer, Caller};

@@ -1662,6 +1662,66 @@ pub struct UsageRow {
     /// Calls whose successful response has reported no tokens.
     #[prost(uint64, tag = "12")]
     pub calls_without_tokens: u64,
+    /// The tokens that were estimated for users' budgets.
+    #[prost(uint64, tag = "13")]
+    pub estimated_tokens: u64,
+}
+/// Asks for the totals that have changed since the previous page.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BudgetRequest {
+    /// Identifies the sender, its cluster and the group.
+    #[prost(message, optional, tag = "1")]
+    pub envelope: ::core::option::Option<Envelope>,
+    /// The source of the previous page. Another process responds with its first page.
+    #[prost(fixed64, tag = "2")]
+    pub source: u64,
+    /// The last change in that page.
+    #[prost(uint64, tag = "3")]
+    pub last_change: u64,
+    /// The sender has had a last page, so it needs only the callee's own totals.
+    #[prost(bool, tag = "4")]
+    pub is_current: bool,
+}
+/// Totals in the order of their changes. Also the content of the data directory's file `budgets`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BudgetPage {
+    /// Identifies the responding process.
+    #[prost(fixed64, tag = "1")]
+    pub source: u64,
+    /// The number of the last change that it covers.
+    #[prost(uint64, tag = "2")]
+    pub last_change: u64,
+    /// There are later changes.
+    #[prost(bool, tag = "3")]
+    pub has_more: bool,
+    /// At most 2,000.
+    #[prost(message, repeated, tag = "4")]
+    pub totals: ::prost::alloc::vec::Vec<BudgetTotal>,
+}
+/// What one user has spent at one process of a node on one day. The amounts only grow.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BudgetTotal {
+    /// In days since 1970.
+    #[prost(uint32, tag = "1")]
+    pub day: u32,
+    /// The id of the user's tenant, 16 bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub tenant: ::prost::bytes::Bytes,
+    /// The user as an owner, 16 bytes.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub owner: ::prost::bytes::Bytes,
+    /// Its subject.
+    #[prost(string, tag = "4")]
+    pub subject: ::prost::alloc::string::String,
+    /// Identifies that process.
+    #[prost(fixed64, tag = "5")]
+    pub source: u64,
+    /// The calls that count against its rate.
+    #[prost(uint64, tag = "6")]
+    pub calls: u64,
+    /// The tokens that count against its budget.
+    #[prost(uint64, tag = "7")]
+    pub tokens: u64,
 }
 /// A group's timing profile: its heartbeat interval and election timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -2125,6 +2185,13 @@ pub mod peer_client {
             self.0
                 .unary("/pontoon.peer.v1.Peer/Usage", request.into_request())
         }
+        pub fn budgets(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BudgetRequest>,
+        ) -> Answer<super::BudgetPage> {
+            self.0
+                .unary("/pontoon.peer.v1.Peer/Budgets", request.into_request())
+        }
     }
 }
 pub mod peer_server {
@@ -2191,6 +2258,10 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::UsageRequest>,
         ) -> Result<tonic::Response<super::UsageRows>, tonic::Status>;
+        async fn budgets(
+            &self,
+            request: tonic::Request<super::BudgetRequest>,
+        ) -> Result<tonic::Response<super::BudgetPage>, tonic::Status>;
     }
     #[derive(Clone)]
     pub struct PeerServer {
@@ -2291,6 +2362,11 @@ pub mod peer_server {
                 "/pontoon.peer.v1.Peer/Usage" => {
                     grpc::serve_unary(self.limits, request, move |request| {
                         Box::pin(async move { inner.usage(request).await })
+                    })
+                }
+                "/pontoon.peer.v1.Peer/Budgets" => {
+                    grpc::serve_unary(self.limits, request, move |request| {
+                        Box::pin(async move { inner.budgets(request).await })
                     })
                 }
                 _ => grpc::unimplemented(),

@@ -390,6 +390,9 @@ pub struct CallEnded {
     /// The application no longer needs its session.
     #[prost(bool, tag = "4")]
     pub ends_session: bool,
+    /// The tokens that count against its user's budget.
+    #[prost(uint64, tag = "5")]
+    pub budget_tokens: u64,
 }
 /// A call's contribution to the metrics.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

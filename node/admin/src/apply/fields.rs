@@ -4,7 +4,10 @@ use super::values::Fields;
 use pontoon_net::clock;
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{KeyKind, Limit, Limited, SigningKeys, Tenant, TrustedParty};
+use pontoon_raft::catalog::command::{
+    KeyKind, Limit, Limited, SigningKeys, Tenant, TrustedParty, UserLimits,
+};
+use pontoon_schema::user_limits::Per;
 use serde_json::Value;
 use std::sync::Arc;
 use uuid::Uuid;
@@ -30,6 +33,30 @@ impl Fields {
             limit.rate.map(|rate| rate.per_1000s as f64 / 1000.0),
         );
         self.put("limit.burst", limit.rate.map(|rate| rate.burst));
+    }
+
+    fn put_user_limits(&mut self, all: &UserLimits) {
+        let mut overrides = Vec::new();
+        for (subject, limit) in all {
+            let mut own = Fields::default();
+            own.put("subject", subject.as_str());
+            own.put("user_rate", limit.rate.map(|rate| Per::Minute.show(rate)));
+            own.put(
+                "user_tokens",
+                limit.tokens.map(|tokens| Per::Day.show(tokens)),
+            );
+            if subject.is_empty() {
+                self.0.extend(own.0);
+            } else {
+                let pairs =
+                    Vec::from_iter(own.0.iter().map(|(key, value)| format!("{key} = {value}")));
+                overrides.push(format!("{{ {} }}", pairs.join(", ")));
+            }
+        }
+        if !overrides.is_empty() {
+            self.0
+                .push(("user_overrides", format!("[{}]", overrides.join(", "))));
+        }
     }
 
     fn put_functions(&mut self, catalog: &Catalog, tenant: TenantId, functions: &[FunctionId]) {
@@ -148,6 +175,9 @@ impl Record {
                 catalog.tenant(*id)?;
                 fields.put("suspended", catalog.suspended(*id));
                 fields.put_limit(catalog.limit(Limited::Tenant(*id)));
+                catalog
+                    .user_limits(*id)
+                    .inspect(|all| fields.put_user_limits(all));
             }
             Record::Function(id) => {
                 fields.put("name", catalog.function(*id)?.name.as_str());
@@ -193,6 +223,7 @@ impl Record {
                 );
                 fields.put("one_session", key.one_session);
                 fields.put("may_mint", key.may_mint);
+                fields.put("user_header", key.user_header);
                 fields.put("allow", key.allow);
                 if matches!(key.kind, KeyKind::Client { .. }) && catalog.has_format_13() {
                     fields.put_bool("manage", !key.no_manage);

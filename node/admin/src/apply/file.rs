@@ -7,9 +7,10 @@ use pontoon_net::clock;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::KeyId;
 use pontoon_proto::key;
-use pontoon_raft::catalog::command::{KeyKind, LimitChange, Role};
+use pontoon_raft::catalog::command::{KeyKind, LimitChange, Role, UserLimit, UserLimits};
 use pontoon_raft::catalog::route::WEIGHT_MAX;
 use pontoon_raft::catalog::{KeyHash, KeySpec, VersionSpec};
+use pontoon_schema::user_limits::Per;
 use toml::de::DeValue;
 use uuid::Uuid;
 
@@ -24,6 +25,7 @@ pub(super) struct Tenant {
     /// `None` keeps the present state, so that an apply does not undo an operator's suspension.
     pub(super) suspended: Option<bool>,
     pub(super) limit: LimitChange,
+    pub(super) user_limits: UserLimits,
     pub(super) functions: Vec<Function>,
     pub(super) keys: Vec<Key>,
     pub(super) trusts: Vec<Trust>,
@@ -85,6 +87,7 @@ fn tenant(name: &str, table: &mut Table<'_>) -> Tenant {
         name: name.to_owned(),
         suspended: table.boolean("suspended"),
         limit: limit(table),
+        user_limits: user_limits(table),
         functions: table.named("functions", function),
         keys: table.list("keys", client_key),
         trusts: table.list("trusts", |table| Some(trust(table))),
@@ -115,6 +118,27 @@ fn limit(table: &mut Table<'_>) -> LimitChange {
         per_1000s: per_1000s.or(Some(0)),
         burst: burst.or(per_1000s.map(|rate| rate.div_ceil(1000))),
     }
+}
+
+fn user_limit(table: &mut Table<'_>) -> UserLimit {
+    let [rate, tokens] =
+        [("user_rate", Per::Minute), ("user_tokens", Per::Day)].map(|(key, per)| {
+            table.get(key, &format!("{}, in quotes", per.expected()), |value| {
+                per.parse(value.as_str()?)
+            })
+        });
+    UserLimit { rate, tokens }
+}
+
+fn user_limits(table: &mut Table<'_>) -> UserLimits {
+    let mut all = UserLimits::unit(String::new(), user_limit(table));
+    table.list("user_overrides", |table| {
+        let limit = user_limit(table);
+        let subject = table.string("subject").unwrap_or_default();
+        all.insert(subject, limit)
+            .map(|_| table.fail("subject", "is missing, or is that of an earlier override"))
+    });
+    all
 }
 
 fn identity(key: &str, table: &mut Table<'_>) -> Identity {
@@ -210,10 +234,15 @@ fn client_key(table: &mut Table<'_>) -> Option<Key> {
         table.fail("allow", problem);
     }
     let no_manage = table.boolean("manage") == Some(false);
+    let user_header = table
+        .string("user_header")
+        .unwrap_or_default()
+        .to_ascii_lowercase();
     let key = key(table)?;
     Some(Key {
         spec: KeySpec {
             one_session,
+            user_header,
             may_mint,
             allow,
             no_manage,

@@ -6,7 +6,7 @@
 use pontoon_net::text;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use pontoon_raft::catalog::command::VersionState;
-use pontoon_raft::catalog::command::{self, Limit, Limited, TrustRules, TrustedParty};
+use pontoon_raft::catalog::command::{self, Limit, Limited, TrustRules, TrustedParty, UserLimits};
 use pontoon_raft::catalog::{Catalog, KeyHash, KeySpec, Model, Regions, VersionSpec, base_name};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -100,6 +100,9 @@ pub(super) struct Tenant {
     /// Those trusts whose callers may manage model servers.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) managing_trusts: Vec<TrustedParty>,
+    /// The limits of its users, by subject.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) user_limits: UserLimits,
 }
 
 /// An exported function.
@@ -132,6 +135,7 @@ impl Tenant {
             suspended: catalog.suspended(tenant.id),
             limit: catalog.limit(Limited::Tenant(tenant.id)),
             trusts: catalog.parties_of(tenant.id).cloned().collect(),
+            user_limits: catalog.user_limits(tenant.id).cloned().unwrap_or_default(),
             trust_rules: rules.filter(|(_, rules)| !is_default(rules)).collect(),
             managing_trusts: catalog
                 .parties_of(tenant.id)

@@ -11,7 +11,8 @@ use crate::steps::Steps;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId, WorkerId};
 use pontoon_proto::{MODEL_LIST_BYTES_MAX, MODELS_MAX};
 use pontoon_raft::catalog::command::{
-    Command, Function, KeyKind, Limit, LimitChange, Limited, Reply, Setting, Tenant, VersionState,
+    Command, Function, KeyKind, Limit, LimitChange, Limited, Reply, Setting, Tenant,
+    UserLimitChange, VersionState,
 };
 use pontoon_raft::catalog::{Catalog, Claim, KeySpec, Model, Regions, SpecError, VersionSpec};
 use pontoon_raft::machine::Machine as _;
@@ -144,6 +145,17 @@ impl Planner {
         if tenant.suspended {
             group.push(self.set(Setting::Suspended(tenant.id), 1));
         }
+        group.extend(
+            tenant
+                .user_limits
+                .iter()
+                .map(|(subject, limit)| Command::SetUserLimit {
+                    tenant: tenant.id,
+                    subject: subject.clone(),
+                    change: UserLimitChange::to(*limit),
+                    actor: self.actor.clone(),
+                }),
+        );
         let trusts = tenant.trusts.iter();
         group.extend(trusts.map(|party| Command::SetTrust {
             party: party.clone(),
@@ -498,7 +510,7 @@ fn remedy(noun: &str, field: &str) -> String {
     let verbs = match (noun, field) {
         ("tenant" | "function", "name") => "rename",
         ("tenant", "suspended") => "suspend` or `resume",
-        ("tenant", "limit") => "limit",
+        ("tenant", "limit" | "user_limits") => "limit",
         ("tenant", "trusts" | "trust_rules" | "managing_trusts") => "trust` or `distrust",
         ("function", "weights") => "weigh",
         ("function", "aliases") => "alias",

@@ -268,6 +268,7 @@ function showUsers({ users: { rows, unheard }, user_count }) {
     span(row.slot_seconds),
     tokens(row.input_tokens),
     tokens(row.output_tokens),
+    row.budget_tokens ? `${Math.floor((100 * row.budget_tokens_used) / row.budget_tokens)} % of ${count(row.budget_tokens)}` : tokens(0),
   ]), "No calls yet today.");
 }
 

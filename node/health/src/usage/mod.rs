@@ -5,6 +5,7 @@
 
 mod table;
 
+pub(crate) use table::OTHER;
 pub use table::{Group, Table, Totals};
 
 use parking_lot::Mutex;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use uuid::Uuid;
 
 /// The subject of the callers beyond a table's limit.
-const OTHER: &str = "(other)";
+pub(crate) const OTHER: &str = "(other)";
 
 /// The fields of a row besides its subject. Ids are numbers, which compare faster; 0 is none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,6 +30,8 @@ pub struct Totals {
     pub slot_us: u64,
     /// Input, cached and output tokens, and the calls without any.
     pub tokens: [u64; 4],
+    /// The tokens that were estimated for budgets.
+    pub estimated: u64,
 }
 
 /// Totals by group and subject.
@@ -55,11 +57,16 @@ impl Group {
 
 impl Totals {
     fn add(&mut self, other: &Self) {
-        let counts = [&mut self.calls, &mut self.failures, &mut self.slot_us]
-            .into_iter()
-            .chain(&mut self.tokens);
+        let counts = [
+            &mut self.calls,
+            &mut self.failures,
+            &mut self.slot_us,
+            &mut self.estimated,
+        ]
+        .into_iter()
+        .chain(&mut self.tokens);
         for (count, more) in counts.zip(
-            [other.calls, other.failures, other.slot_us]
+            [other.calls, other.failures, other.slot_us, other.estimated]
                 .into_iter()
                 .chain(other.tokens),
         ) {
@@ -124,6 +131,7 @@ impl Table {
                 calls: row.calls,
                 failures: row.failures,
                 slot_us: row.slot_us,
+                estimated: row.estimated_tokens,
                 tokens: [
                     row.input_tokens,
                     row.cached_tokens,
@@ -164,6 +172,7 @@ impl Table {
                 calls: totals.calls,
                 failures: totals.failures,
                 slot_us: totals.slot_us,
+                estimated_tokens: totals.estimated,
                 input_tokens,
                 cached_tokens,
                 output_tokens,

@@ -41,6 +41,8 @@ pub struct Context<J: SessionService> {
     pub balancer: Arc<dyn Balance>,
     /// The calls that an operator can end.
     pub in_flight: Arc<InFlight>,
+    /// What the limited users have spent.
+    pub budgets: pontoon_health::Budgets,
     /// The client connections.
     pub registry: Registry<J::Handle>,
     /// The periods whose connections should move to another region.

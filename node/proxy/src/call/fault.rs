@@ -14,6 +14,10 @@ use pontoon_proto::head::Dialect;
 use pontoon_proto::id::RequestId;
 use std::fmt::Write as _;
 
+/// The header by which the SDKs of OpenAI and Anthropic decide whether to retry, and the longest wait for which they should, in seconds.
+const SHOULD_RETRY: &str = "x-should-retry";
+const RETRIED_WITHIN: u32 = 60;
+
 /// The properties of a request that determine the format of the node's own responses.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplyFormat<'a> {
@@ -128,6 +132,11 @@ pub(crate) fn render(fault: Fault, format: &ReplyFormat<'_>, extras: Extras) -> 
         headers::date(headers);
     }
     cors::allow(headers, format.origin.as_ref());
+    // Anthropic's SDKs would otherwise sleep for all that time.
+    if row.retry_after > Some(RETRIED_WITHIN) {
+        headers.insert(SHOULD_RETRY, HeaderValue::from_static("false"));
+        cors::expose_name(headers, SHOULD_RETRY);
+    }
     response
 }
 

@@ -1,6 +1,5 @@
 //! Forwards a call to its worker, in as many attempts as [`retry`] allows.
 
-use super::Call;
 use super::acquire::Acquired;
 use super::acquire::locate::{Backend, Located};
 use super::acquire::wanted::{self, EndCondition};
@@ -23,10 +22,11 @@ use super::rewrite::{caching, cors, envelope, headers};
 use super::select::admit::CallSettings;
 use super::select::selection::Selection;
 use super::stop::CallError;
+use super::{Call, budget};
 use futures::TryFutureExt as _;
 use h2::Reason;
 use http::HeaderValue;
-use http::header::{AUTHORIZATION, EXPECT, ORIGIN};
+use http::header::{ACCEPT_ENCODING, AUTHORIZATION, EXPECT, ORIGIN};
 use http::{HeaderMap, Method, Request, StatusCode};
 use pontoon_auth::Caller;
 use pontoon_health::{Ending, Watched, is_grpc_probe};
@@ -143,6 +143,8 @@ pub(super) async fn run<J: SessionService>(
         }
     };
     let ending = ending.unwrap_or_else(|| Ending::Forwarded(exchange.cancel(None)));
+    // Before the slot is free, so that the next call in the queue sees the charge.
+    budget::charge(call.registration, exchange, &ending, forwarder.progress.log);
     if let Backend::Session(held) = &prepared.located.backend
         && !matches!(&ending, Ending::Forwarded(end) if !exchange.was_cut(end))
     {
@@ -527,6 +529,16 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
             && !prepared.request.unslotted
             && prepared.terms.interfaces.is_openai(version);
         exchange.reads_model = !prepared.has_model;
+        exchange.is_metered = exchange.reads_tokens
+            && prepared
+                .request
+                .budget
+                .as_ref()
+                .is_some_and(|budget| budget.limit.tokens.is_some());
+        if exchange.is_metered {
+            // The counts in a compressed response can't be read.
+            request.headers_mut().remove(ACCEPT_ENCODING);
+        }
         exchange.runs_model = self.call.route.class() == Some(Class::Run)
             && prepared.terms.interfaces.is_openai(version);
         exchange.keeps_errors = matches!(&prepared.located.backend, Backend::Stateless(assignment) if assignment.may_fail_over());
@@ -635,6 +647,9 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
             cors::allow_by_default(headers, origin);
         }
         cors::expose(headers);
+        if let Some(budget) = &prepared.request.budget {
+            budget::describe(headers, budget);
+        }
     }
 }
 

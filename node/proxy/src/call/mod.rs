@@ -10,6 +10,7 @@ mod absences;
 mod acquire;
 mod authenticate;
 mod body;
+mod budget;
 mod cached_auth;
 mod connection;
 mod context;
@@ -215,6 +216,7 @@ pub(crate) fn serve<J: SessionService>(
             });
             if let Some(ending) = &ending {
                 progress.count_for_throttling(&connection.wasted_calls, ending);
+                budget::charge(&registration, &mut exchange, ending, progress.log);
             }
             drop(call);
             carried = registration.finish();
@@ -230,7 +232,7 @@ pub(crate) fn serve<J: SessionService>(
             log.facts = exchange.facts();
             log.worker = exchange.worker().cloned();
             log.is_carried = carried.is_some();
-            let report = exchange.take_report();
+            let report = exchange.report();
             let summary = log.finish(
                 &parts,
                 &cx.counters,

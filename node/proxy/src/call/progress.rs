@@ -1,7 +1,6 @@
 //! Records what the steps of a call have established, and responds with that if the call ends early. No step reads it.
 
-use super::Call;
-use super::authenticate::link;
+use super::authenticate::{link, resource};
 use super::exchange::Exchange;
 use super::exchange::responder::Responder;
 use super::fault::{self, ErrorBody, Extras, ReplyFormat};
@@ -9,8 +8,9 @@ use super::local::probe;
 use super::rewrite::{cors, headers};
 use super::stop::{CallError, Reason, Stop};
 use super::wasted_calls::WastedCalls;
+use super::{Call, budget};
 use crate::telemetry::access_log::AccessLog;
-use http::header::{CACHE_CONTROL, HeaderValue, ORIGIN};
+use http::header::{CACHE_CONTROL, HeaderValue, ORIGIN, WWW_AUTHENTICATE};
 use pontoon_auth::Caller;
 use pontoon_health::Ending;
 use pontoon_net::random;
@@ -169,6 +169,11 @@ impl<'a> Progress<'a> {
         };
         let mut format = ReplyFormat::of(call.parts);
         format.body = self.error_body;
+        let explanation = self
+            .log
+            .budget
+            .as_ref()
+            .and_then(|budget| budget::explain(error.fault, budget));
         format.detail = match &error.reason {
             Reason::Public(reason) => Some(*reason),
             Reason::Detail(detail) => Some(&**detail),
@@ -179,7 +184,7 @@ impl<'a> Progress<'a> {
             {
                 Some(*reason)
             }
-            _ => None,
+            _ => explanation.as_deref(),
         };
         let mut response = fault::render(error.fault, &format, extras);
         if let Reason::Logged(reason) | Reason::Public(reason) | Reason::Timeout(reason) =
@@ -196,6 +201,12 @@ impl<'a> Progress<'a> {
                 .headers_mut()
                 .insert(REASON, HeaderValue::from_static(reason));
             cors::expose_name(response.headers_mut(), REASON);
+        }
+        if let Some(budget) = &self.log.budget {
+            budget::describe(response.headers_mut(), budget);
+        }
+        if response.headers().contains_key(WWW_AUTHENTICATE) {
+            resource::challenge(call, response.headers_mut());
         }
         link::explain_to_browser(call, &mut response);
         exchange.answer(response, None);

@@ -251,5 +251,6 @@ fn request(
         model: None,
         releasing: Vec::new(),
         is_admitted: true,
+        budget: None,
     })
 }

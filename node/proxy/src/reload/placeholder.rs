@@ -157,6 +157,12 @@ fn placeholder(
             report = wait => report.unwrap_or(pb::CallEnded { was_cut: true, ..Default::default() }),
             never = hold => never,
         };
+        cx.budgets.add_tokens(
+            caller.tenant,
+            caller.owner,
+            caller.subject(),
+            report.budget_tokens,
+        );
         if let Some(summary) = &report.summary {
             count_carried(&cx.counters, summary, &caller, user.function, worker);
         }

@@ -18,7 +18,7 @@ pub use wait_limits::WaitLimits;
 
 use ledger::{Ledger, LimitCheck, Rejection};
 use parking_lot::{Mutex, MutexGuard};
-use pontoon_health::{CallCounts, Counted};
+use pontoon_health::{Budget, CallCounts, Counted};
 use pontoon_net::{clock, random, tasks};
 use pontoon_proto::fault::{Fault, retry_after};
 use pontoon_proto::id::{TenantId, VersionId};
@@ -70,7 +70,9 @@ impl Limiter {
 
     /// Begins to check one open against its limits.
     pub(crate) fn admission(self: &Arc<Self>, request: &CallRequest) -> Admission {
-        self.begin(request.tenant, request.is_admitted)
+        let mut admission = self.begin(request.tenant, request.is_admitted);
+        admission.budget.clone_from(&request.budget);
+        admission
     }
 
     fn begin(self: &Arc<Self>, tenant: TenantId, is_exempt: bool) -> Admission {
@@ -81,6 +83,7 @@ impl Limiter {
             pending: Vec::new(),
             is_pending: false,
             is_exempt,
+            budget: None,
         }
     }
 
@@ -231,6 +234,7 @@ pub(crate) struct Admission {
     is_pending: bool,
     /// See [`CallRequest::is_admitted`].
     is_exempt: bool,
+    budget: Option<Arc<Budget>>,
 }
 
 impl Admission {
@@ -252,7 +256,7 @@ impl Admission {
     ///
     /// # Errors
     ///
-    /// C-ERR-8 if the tenant's limit is exhausted or no version is left.
+    /// C-ERR-8 if the tenant's or the user's limit is exhausted or no version is left, and C-ERR-25 if all need tokens that the user lacks.
     pub(crate) fn allowed<'a>(
         &self,
         request: &'a CallRequest,
@@ -268,9 +272,28 @@ impl Admission {
             let checked = self.limiter.lock().check(&gate, now);
             checked.map_err(|rejection| self.reject(rejection))?;
         }
+        let mut lacks_tokens = Ok(());
+        if let Some(budget) = self.budget.as_ref().filter(|_| self.version.is_none()) {
+            lacks_tokens = budget.check_tokens();
+            if request
+                .versions
+                .iter()
+                .all(|version| catalog.is_openai(version.id))
+            {
+                lacks_tokens
+                    .inspect_err(|_| self.limiter.metrics.opens_refused.add("user_tokens"))?;
+            }
+            budget
+                .check_rate()
+                .inspect_err(|_| self.limiter.metrics.opens_refused.add("user_rate"))?;
+        }
         let mut soonest: Option<Rejection> = None;
         let mut left = Vec::with_capacity(request.versions.len());
-        for version in request.versions.iter() {
+        for version in request
+            .versions
+            .iter()
+            .filter(|version| lacks_tokens.is_ok() || !catalog.is_openai(version.id))
+        {
             let charged = self.version == Some(version.id);
             let of = Limited::Version(version.id);
             let gate = self.limiter.gate(&catalog, of).filter(|_| !charged);
@@ -283,9 +306,9 @@ impl Admission {
             }
         }
         match soonest {
-            None => Ok(Cow::Borrowed(request)),
+            None if lacks_tokens.is_ok() => Ok(Cow::Borrowed(request)),
             Some(rejection) if left.is_empty() => Err(self.reject(rejection)),
-            Some(_) => Ok(Cow::Owned(request.with_versions(left.into()))),
+            _ => Ok(Cow::Owned(request.with_versions(left.into()))),
         }
     }
 
@@ -296,6 +319,15 @@ impl Admission {
             return true;
         }
         let catalog = self.limiter.cluster.catalog().state();
+        if let Some(budget) = self
+            .budget
+            .as_ref()
+            .filter(|_| self.version.is_none() && !self.is_exempt)
+            && (catalog.is_openai(version) && budget.check_tokens().is_err()
+                || budget.take_call().is_err())
+        {
+            return false;
+        }
         let tenant = Limited::Tenant(self.tenant);
         let first = self.version.is_none().then_some(tenant);
         let wanted = first.into_iter().chain([Limited::Version(version)]);
@@ -320,6 +352,16 @@ impl Admission {
         self.pending.extend(gates.iter().map(|gate| gate.of));
         self.version = Some(version);
         true
+    }
+
+    /// Checks the tokens again, for a call that has waited for this version.
+    pub(crate) fn check_tokens(&self, version: VersionId) -> Result<(), Fault> {
+        let budget = self
+            .budget
+            .as_ref()
+            .filter(|_| self.limiter.cluster.catalog().state().is_openai(version));
+        let checked = budget.map_or(Ok(()), |budget| budget.check_tokens());
+        checked.inspect_err(|_| self.limiter.metrics.opens_refused.add("user_tokens"))
     }
 
     /// This node's replica shows the session.

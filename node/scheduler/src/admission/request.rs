@@ -3,7 +3,7 @@
 
 use super::{WaitLimits, route};
 use pontoon_auth::SessionScope;
-use pontoon_health::Model;
+use pontoon_health::{Budget, Model};
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId, WorkerId};
@@ -64,6 +64,8 @@ pub struct CallRequest {
     pub releasing: Vec<WorkerId>,
     /// It has passed its limits in a process that a reload has replaced, so it is not charged again.
     pub is_admitted: bool,
+    /// Set if its user has limits.
+    pub budget: Option<Arc<Budget>>,
 }
 
 /// The workers that can serve a stateless call.

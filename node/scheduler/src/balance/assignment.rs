@@ -278,7 +278,7 @@ impl Assignment {
     ///
     /// # Errors
     ///
-    /// `NoWorkerInTime` at the deadline, and `RateExceeded` if a queue is full.
+    /// `NoWorkerInTime` at the deadline, `RateExceeded` if a queue is full, and `NoTokensLeft` before a first attempt.
     pub async fn stream(&mut self, request: &CallRequest) -> Result<WorkerStream, Fault> {
         if request.unslotted {
             self.unslotted = None;
@@ -306,6 +306,9 @@ impl Assignment {
                     Some(slot) => slot,
                     None => Box::pin(self.wait(request)).await?,
                 };
+                if self.counted.is_none() {
+                    self.admission.check_tokens(self.version.id)?;
+                }
                 self.count(request, slot.worker());
                 self.slot.insert(slot).stream(request.kind, reuse)
             };

@@ -85,6 +85,7 @@ pub(in crate::boot) async fn release(
         [CLIENT, CLIENT_TLS].contains(&name) || !unused.iter().any(|unused| unused == name)
     });
     parts.activity.traffic.daily.retire().await;
+    parts.activity.budgets.retire().await;
     traces::stop().await;
     Ok(Retiring {
         parts,

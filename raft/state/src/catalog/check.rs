@@ -126,8 +126,16 @@ pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
         records
             .allowed
             .keys()
+            .chain(records.user_headers.keys())
             .all(|id| records.keys.contains_key(id)),
-        "allowed methods and paths belong to no key",
+        "allowed methods and paths, or a user header, belong to no key",
+    )?;
+    ensure(
+        records
+            .user_limits
+            .iter()
+            .all(|(tenant, all)| records.tenants.contains_key(tenant) && !all.is_empty()),
+        "limits of users are empty, or belong to no tenant",
     )?;
     let mut trusting = records.parties.values();
     ensure(

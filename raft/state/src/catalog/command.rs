@@ -13,6 +13,7 @@ pub use super::reply::Reply;
 pub use super::setting::Setting;
 pub use super::token_secret::TokenSecret;
 pub use super::trust_rules::{Restrictions, SigningKeys, TrustRules};
+
 use crate::member::{DataDirId, Survive, TimingProfile};
 use pontoon_proto::id::{
     FunctionId, GroupId, KeyId, NodeId, RegionId, TenantId, VersionId, WorkerId,
@@ -366,6 +367,26 @@ pub enum Command {
         party: TrustedParty,
         /// False limits them to the inference routes.
         may_manage: bool,
+        /// For the audit trail.
+        actor: String,
+    },
+    /// Changes the limits of a tenant's users. This and the next command need format 13.
+    SetUserLimit {
+        /// The tenant.
+        tenant: TenantId,
+        /// The users that it applies to; empty for all.
+        subject: String,
+        /// The new values.
+        change: UserLimitChange,
+        /// For the audit trail.
+        actor: String,
+    },
+    /// Lets a client key name its user in a header.
+    SetUserHeader {
+        /// The key.
+        key: KeyId,
+        /// The header's name, in lower case.
+        header: String,
         /// For the audit trail.
         actor: String,
     },

@@ -115,6 +115,7 @@ impl Catalog {
             format!("delete tenant {} ({id})", tenant.name),
         );
         self.records.limits.remove(&Limited::Tenant(id));
+        self.records.user_limits.remove(&id);
         self.put_setting(Setting::Suspended(id), 0);
         self.indexes.tenant_by_name.remove(&tenant.name);
         self.records.tenants.remove(&id);

@@ -280,3 +280,35 @@ pub enum Skipped {
     /// Region numbers.
     Regions,
 }
+
+/// The limits of a tenant's users, or of one subject. An unset value is inherited, and 0 is no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct UserLimit {
+    /// New sessions and stateless calls per minute.
+    pub rate: Option<u64>,
+    /// Tokens per day.
+    pub tokens: Option<u64>,
+}
+
+/// The values of a [`UserLimit`] to replace.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UserLimitChange {
+    /// Replaces the rate, if set.
+    pub rate: Option<Option<u64>>,
+    /// Replaces the tokens, if set.
+    pub tokens: Option<Option<u64>>,
+}
+
+/// The limits of one tenant by subject. The empty subject stands for all users.
+pub type UserLimits = imbl::OrdMap<String, UserLimit>;
+
+impl UserLimitChange {
+    /// The change that replaces any limit with this one.
+    pub fn to(limit: UserLimit) -> Self {
+        Self {
+            rate: Some(limit.rate),
+            tokens: Some(limit.tokens),
+        }
+    }
+}

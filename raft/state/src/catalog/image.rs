@@ -59,7 +59,7 @@ fn has_acme_limits(records: &Records) -> bool {
     records.settings.format >= ACME_LIMITS_FORMAT
 }
 
-/// Whether the managing trusts and the forgotten models of each version with models follow those limits.
+/// Whether the managing trusts, the forgotten models of each version with models, the users' limits and the user headers follow those limits.
 fn has_managing(records: &Records) -> bool {
     records.settings.format >= SAFE_DEFAULTS_FORMAT
 }
@@ -99,7 +99,7 @@ impl Serialize for Image {
             + 4 * usize::from(has_epochs(records))
             + 2 * usize::from(has_remembered(records))
             + usize::from(has_acme_limits(records))
-            + 2 * usize::from(has_managing(records));
+            + 4 * usize::from(has_managing(records));
         let mut parts = to.serialize_tuple(count)?;
         parts.serialize_element(records)?;
         parts.serialize_element(&records.limits)?;
@@ -141,6 +141,8 @@ impl Serialize for Image {
             parts.serialize_element(&records.managing)?;
             let all = records.models.values().map(|models| &models.forgotten);
             parts.serialize_element(&Vec::from_iter(all))?;
+            parts.serialize_element(&records.user_limits)?;
+            parts.serialize_element(&records.user_headers)?;
         }
         parts.end()
     }
@@ -148,7 +150,7 @@ impl Serialize for Image {
 
 impl<'de> Deserialize<'de> for Image {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Image, D::Error> {
-        from.deserialize_tuple(23, Parts)
+        from.deserialize_tuple(25, Parts)
     }
 }
 
@@ -209,6 +211,8 @@ impl<'de> Visitor<'de> for Parts {
             let all = parts.next_element()?.ok_or_else(missing)?;
             complete_models(&mut records, all, |models| &mut models.forgotten)
                 .ok_or_else(missing)?;
+            records.user_limits = parts.next_element()?.ok_or_else(missing)?;
+            records.user_headers = parts.next_element()?.ok_or_else(missing)?;
         }
         Ok(Image(records))
     }

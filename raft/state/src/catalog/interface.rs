@@ -56,6 +56,12 @@ impl fmt::Display for SessionKey {
 }
 
 impl Catalog {
+    /// Whether a version has `--api openai`.
+    pub fn is_openai(&self, version: VersionId) -> bool {
+        self.interface(version)
+            .is_some_and(|one| one.api == Some(Api::Openai))
+    }
+
     pub(super) fn set_interface(
         &mut self,
         index: u64,

@@ -40,6 +40,9 @@ pub struct KeySpec {
     /// It may not use the management routes of model servers.
     #[serde(default, skip_serializing_if = "is_default")]
     pub no_manage: bool,
+    /// The header in which it may name its user; empty for none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub user_header: String,
 }
 
 /// A hash, in hexadecimal digits.
@@ -79,6 +82,10 @@ impl Catalog {
             allow: self.allowed(key.id).to_vec(),
             revoked: key.revoked,
             no_manage: !self.key_may_manage(key.id),
+            user_header: self
+                .user_header(key.id)
+                .map(ToString::to_string)
+                .unwrap_or_default(),
         }
     }
 
@@ -114,6 +121,7 @@ impl KeySpec {
             allow: Vec::new(),
             revoked: false,
             no_manage: false,
+            user_header: String::new(),
         }
     }
 
@@ -132,6 +140,7 @@ impl KeySpec {
             allow,
             revoked,
             no_manage,
+            user_header,
         } = self.clone();
         let actor = || actor.to_owned();
         let key = Key {
@@ -169,6 +178,14 @@ impl KeySpec {
             ),
             ("may_mint", may_mint.then(|| set(Setting::MayMint(id)))),
             ("allow", allow),
+            (
+                "user_header",
+                (!user_header.is_empty()).then(|| Command::SetUserHeader {
+                    key: id,
+                    header: user_header,
+                    actor: actor(),
+                }),
+            ),
             ("manage", no_manage.then(|| set(Setting::NoManage(id)))),
             (
                 "",
@@ -191,6 +208,7 @@ impl KeySpec {
             one_session,
             may_mint,
             allow,
+            user_header,
         } = self;
         let scope = match (kind, &other.kind) {
             (
@@ -213,6 +231,7 @@ impl KeySpec {
             ("one_session", *one_session != other.one_session),
             ("may_mint", *may_mint != other.may_mint),
             ("allow", *allow != other.allow),
+            ("user_header", *user_header != other.user_header),
         ];
         differences
             .into_iter()

@@ -27,6 +27,7 @@ mod policy;
 pub mod recovery;
 mod region;
 mod reply;
+mod resource;
 pub mod route;
 mod setting;
 mod settings;
@@ -36,6 +37,8 @@ mod tenant;
 mod token_secret;
 mod trust;
 mod trust_rules;
+mod user_header;
+mod user_limit;
 mod valid;
 mod version_name;
 mod version_spec;
@@ -52,6 +55,7 @@ pub use limit::LIMITS_MAX;
 pub use models::{Claim, Model, ModelList, Models, base_name, is_model_name, list_has};
 pub use name_region::NameRegion;
 pub use node::{FORMAT_TOO_OLD, NODE_REMOVED};
+pub use resource::Resource;
 pub use settings::Settings;
 pub use share::GUESTS_MAX;
 pub use trust::PARTIES_MAX;
@@ -63,7 +67,8 @@ use crate::machine::{Clock, Machine};
 use crate::maps::{ByOwner, SortedMap};
 use command::{
     Command, Effect, Function, Incarnation, Interface, Key, KeyTimes, Limit, Limited, Node, Origin,
-    Region, RegionPolicy, Reply, Setting, Tenant, TokenSecret, TrustRules, TrustedParty, Version,
+    Region, RegionPolicy, Reply, Setting, Tenant, TokenSecret, TrustRules, TrustedParty,
+    UserLimits, Version,
 };
 use image::Image;
 use imbl::{OrdMap, OrdSet};
@@ -151,6 +156,12 @@ struct Records {
     /// The trusts whose callers may manage model servers. From `SAFE_DEFAULTS_FORMAT` on.
     #[serde(skip)]
     managing: OrdSet<TrustedParty>,
+    /// Never empty for a tenant. From `SAFE_DEFAULTS_FORMAT` on.
+    #[serde(skip)]
+    user_limits: OrdMap<TenantId, UserLimits>,
+    /// Only of keys with `--user-header`. From `SAFE_DEFAULTS_FORMAT` on.
+    #[serde(skip)]
+    user_headers: OrdMap<KeyId, Arc<str>>,
 }
 
 /// The records by which requests without Pontoon's own headers are routed.
@@ -173,6 +184,8 @@ struct Indexes {
     /// Names and aliases, by the function's own tenant.
     function_by_name: OrdSet<(TenantId, String, FunctionId)>,
     shared_with: ByOwner<TenantId, (), FunctionId>,
+    /// The trusts whose audience is a URL, by its address.
+    resources: OrdSet<(String, TrustedParty)>,
 }
 
 impl Indexes {
@@ -207,6 +220,11 @@ impl Indexes {
                 .shares
                 .iter()
                 .map(|(function, (), guest)| (guest, (), function))
+                .collect(),
+            resources: records
+                .parties
+                .keys()
+                .filter_map(resource::index_entry)
                 .collect(),
         }
     }
@@ -390,6 +408,15 @@ impl Machine for Catalog {
                 may_manage,
                 actor,
             } => self.set_trust_manage(index, party, may_manage, &actor),
+            Command::SetUserLimit {
+                tenant,
+                subject,
+                change,
+                actor,
+            } => self.set_user_limit(index, tenant, subject, change, &actor),
+            Command::SetUserHeader { key, header, actor } => {
+                self.set_user_header(index, key, &header, &actor)
+            }
         };
         outcome.err().unwrap_or(Reply::Done)
     }

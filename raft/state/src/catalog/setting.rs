@@ -218,7 +218,7 @@ impl Catalog {
         self.version(version).map(drop).ok_or_else(missing)
     }
 
-    fn client_key_exists(&self, key: KeyId) -> Outcome {
+    pub(super) fn client_key_exists(&self, key: KeyId) -> Outcome {
         match self.key(key).map(|known| &known.kind) {
             Some(KeyKind::Client { .. }) => Ok(()),
             _ => Err(Reply::NotFound(format!("there is no client key {key}"))),

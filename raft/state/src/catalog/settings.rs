@@ -90,6 +90,8 @@ impl Catalog {
                 setting: Setting::Aborted(_),
                 ..
             } => "aborting a key's calls needs",
+            Command::SetUserLimit { .. } => "limits for users need",
+            Command::SetUserHeader { .. } => "a user header needs",
             _ => return Ok(()),
         };
         self.in_format(SAFE_DEFAULTS_FORMAT, what)

@@ -5,7 +5,7 @@
 
 use super::command::{Reply, Restrictions, SigningKeys, TrustRules, TrustedParty};
 use super::valid::{self, ensure};
-use super::{Catalog, Outcome};
+use super::{Catalog, Outcome, resource};
 use crate::format::{ACCESS_FORMAT, SETTINGS_FORMAT};
 use pontoon_proto::id::TenantId;
 use std::ops::Bound;
@@ -47,6 +47,7 @@ impl Catalog {
                     format!("distrust {party}, for tenant {tenant}"),
                 );
                 self.records.parties.remove(&party);
+                resource::index_entry(&party).map(|entry| self.indexes.resources.remove(&entry));
                 self.records.trust_rules.remove(&party);
                 self.records.managing.remove(&party);
             }
@@ -68,6 +69,7 @@ impl Catalog {
             )));
         }
         self.log(index, actor, format!("trust {party}, for tenant {tenant}"));
+        self.indexes.resources.extend(resource::index_entry(&party));
         self.records.parties.insert(party, tenant);
         Ok(())
     }

@@ -10,7 +10,7 @@ use crate::machine::SLOTS_MAX;
 const NAME_MAX: usize = 128;
 
 /// Maximum length of a key's subject and of an address, in bytes.
-const TEXT_MAX: usize = 256;
+pub(super) const TEXT_MAX: usize = 256;
 
 /// Maximum wait, window and idle time, in milliseconds: a week. A longer one is likely a mistake in units.
 pub const SPAN_MS_MAX: u64 = 7 * 24 * 3_600_000;

@@ -17,7 +17,9 @@ use crate::steps::Steps;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::TenantId;
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{Command, LimitChange, Limited, Reply, Setting, Tenant};
+use pontoon_raft::catalog::command::{
+    Command, LimitChange, Limited, Reply, Setting, Tenant, UserLimit, UserLimitChange,
+};
 use pontoon_raft::directory::Directory;
 use pontoon_raft::machine::Machine as _;
 use pontoon_schema::{derived_id, old_defaults};
@@ -255,6 +257,28 @@ impl Planner<'_> {
         };
         self.list(Record::Tenant(id), place, "")?;
         self.limit(place, Limited::Tenant(id), tenant.limit)?;
+        let present = self.catalog.user_limits(id).cloned().unwrap_or_default();
+        // Removals come first, to make room.
+        let removed = present
+            .keys()
+            .filter(|subject| !tenant.user_limits.contains_key(*subject))
+            .map(|subject| (subject, UserLimit::default()));
+        for (subject, limit) in removed.chain(
+            tenant
+                .user_limits
+                .iter()
+                .map(|(subject, limit)| (subject, *limit)),
+        ) {
+            if limit != present.get(subject).copied().unwrap_or_default() {
+                let command = Command::SetUserLimit {
+                    tenant: id,
+                    subject: subject.clone(),
+                    change: UserLimitChange::to(limit),
+                    actor: self.actor(),
+                };
+                self.run_command(place, "", command)?;
+            }
+        }
         if let Some(suspended) = tenant.suspended {
             self.set(place, "suspended", Setting::Suspended(id), suspended.into())?;
         }

@@ -55,6 +55,7 @@ pub(super) async fn acquire<J: SessionService>(
     let mut lookup = request::lookup(call, &identity.caller, terms, since)?;
     lookup.is_signed_in = identity.source == CredentialSource::Cookie && !call.head.absorb;
     progress.wants(lookup.head.session);
+    progress.log.budget.clone_from(&lookup.request.budget);
     apply(call, &mut lookup.request, terms, narrowed, body);
     log_model(call, progress.log, &lookup.request, terms, narrowed, body);
     let is_stateless = lookup.choose_stateless(&call.parts.headers);

@@ -13,6 +13,7 @@ use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{Dialect, Head, Wanted};
 use pontoon_scheduler::{CallRequest, Eligible, SessionService, WaitLimits};
 use pontoon_tunnel::CallKind;
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// Validates the rest of the request, so that no session is opened for an invalid one, and finds out which session it asks for.
@@ -51,11 +52,17 @@ pub(super) fn lookup<'a, J: SessionService>(
         Dialect::Grpc => CallKind::Grpc,
         Dialect::GrpcWeb | Dialect::Plain => CallKind::Plain,
     };
+    let budget = terms.has_user_limits.then(|| {
+        call.cx
+            .budgets
+            .of(&catalog, caller.tenant, caller.owner, caller.subject())
+    });
     let request = CallRequest {
         private: admit::any_private(&catalog, &terms.versions),
         named: version.is_some(),
         shared,
         name,
+        budget: budget.flatten().map(Arc::new),
         ..for_slot(call, caller, terms, kind, began)
     };
     Ok(Lookup {
@@ -116,5 +123,6 @@ pub(in crate::call) fn for_slot<J: SessionService>(
         model: None,
         releasing: Vec::new(),
         is_admitted: call.admitted_at().is_some(),
+        budget: None,
     }
 }

@@ -1,7 +1,11 @@
 //! Identifies the caller: from the connection's cache, by a [`credential`] in a header, or by a browser's [`link`].
+//!
+//! A front end's key may name its user in a [`user_header`]. A client without a credential may ask for the metadata of a [`resource`].
 
 mod credential;
 pub(super) mod link;
+pub(super) mod resource;
+mod user_header;
 
 use super::Call;
 use super::cached_auth::CachedAuth;
@@ -39,17 +43,33 @@ pub(super) async fn authenticate<J: SessionService>(
         progress.authenticated(&caller);
         return Err(Stop::Respond(Box::new(redirect)));
     }
-    if let Some(identity) = from_cache(call) {
+    if let Some(mut identity) = from_cache(call) {
+        let named = user_header::apply(&mut identity.caller, &call.parts.headers);
         progress.authenticated(&identity.caller);
-        return Ok(identity);
+        return Ok(named.map(|()| identity)?);
     }
     // Boxed, because most calls are cached.
-    let identity = Box::pin(identify(call, &call.head)).await?;
+    let mut identity = Box::pin(identify(call, &call.head))
+        .await
+        .map_err(|rejected| {
+            let metadata = resource::metadata(call).filter(|_| {
+                matches!(
+                    rejected.fault,
+                    Fault::NoCredential | Fault::InvalidCredential
+                )
+            });
+            metadata.map_or_else(
+                || rejected.into(),
+                |response| Stop::Respond(Box::new(response)),
+            )
+        })?;
     if !is_unambiguous_subject(identity.caller.subject()) {
         let reason = "the credential's subject would reach workers as another subject";
         return Err(CallError::because(Fault::InvalidCredential, Reason::Logged(reason)).into());
     }
+    let named = user_header::apply(&mut identity.caller, &call.parts.headers);
     progress.authenticated(&identity.caller);
+    named?;
     call.registration.set_caller(&identity.caller, None);
     Ok(identity)
 }

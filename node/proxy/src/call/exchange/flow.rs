@@ -16,7 +16,7 @@ use crate::call::gates::Gate;
 use crate::call::rewrite::headers::{self, SESSION};
 use crate::call::rewrite::request_head;
 use pontoon_health::OutputFilter;
-use pontoon_llm::TokenReader;
+use pontoon_llm::{Estimator, TokenReader};
 use pontoon_net::host::Local;
 use pontoon_net::io::streams::Share;
 
@@ -76,6 +76,8 @@ pub(crate) struct Flow {
     output: Option<OutputFilter>,
     /// Set for a successful response of an LLM server.
     pub(super) tokens: Option<Box<TokenReader>>,
+    /// Set if the text counts against a budget.
+    pub(super) estimator: Option<Box<Estimator>>,
 }
 
 /// The places at which trailers can end a response early.
@@ -163,6 +165,7 @@ impl Flow {
             early_end: EarlyEnd::Never,
             output: None,
             tokens: None,
+            estimator: None,
         }
     }
 
@@ -499,6 +502,9 @@ impl Flow {
                         }
                         if let Some(reader) = &mut self.tokens {
                             reader.observe(&frame);
+                        }
+                        if let Some(estimator) = &mut self.estimator {
+                            estimator.observe(&frame);
                         }
                         let is_error = self
                             .tokens

@@ -86,6 +86,7 @@ impl Exchange {
 
         self.web = None;
         self.reads_tokens = false;
+        self.is_metered = false;
     }
 
     async fn switch_to(&mut self, head: Response<()>, from_active: Source, to_active: Sink) -> End {

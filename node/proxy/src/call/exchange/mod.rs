@@ -26,6 +26,7 @@ mod queue;
 pub(crate) mod responder;
 mod rest;
 pub(crate) mod stream_error;
+mod tokens;
 pub(crate) mod upgrade;
 
 pub(super) use pontoon_health::End;
@@ -46,7 +47,7 @@ use http::header::{CONTENT_LENGTH, HeaderValue, TRANSFER_ENCODING};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use pending_response::PendingResponse;
 use pontoon_health::{Watch, WorkerHealth};
-use pontoon_llm::{Report, TokenReader};
+use pontoon_llm::{Estimator, TokenReader};
 use pontoon_net::grpc::Messages;
 use pontoon_net::io::pipe;
 use pontoon_net::io::streams::{Share, Streams};
@@ -104,6 +105,10 @@ pub(super) struct Exchange {
     pub(super) reads_tokens: bool,
     /// Its model is read too, because the request's is unknown.
     pub(super) reads_model: bool,
+    /// The tokens count against a budget, so they are estimated too.
+    pub(super) is_metered: bool,
+    /// The response has a status other than 2xx.
+    pub(super) has_error_status: bool,
     /// The request's share of its connection's window, until `up` takes it.
     pub(super) share: Share,
     /// Set for a call in a session. While it is closed, the request is read but not forwarded.
@@ -163,6 +168,8 @@ impl Exchange {
             others: None,
             reads_tokens: false,
             reads_model: false,
+            is_metered: false,
+            has_error_status: false,
             share: Share::default(),
             gate: None,
             head_only: false,
@@ -239,13 +246,6 @@ impl Exchange {
         } else {
             Fault::NoWorkerInTime
         }
-    }
-
-    /// The report of an LLM server's successful response.
-    pub(super) fn take_report(&mut self) -> Option<Report> {
-        let down = self.down.as_mut()?;
-        let is_whole = down.is_done();
-        Some(down.tokens.take()?.finish(is_whole))
     }
 
     /// The id of the last attempt, if it was speculative.
@@ -404,6 +404,15 @@ impl Exchange {
             reader.observe(&read);
             reader
         });
+        self.has_error_status = !status.is_success();
+        let estimator = tokens
+            .as_ref()
+            .filter(|reader| self.is_metered && reader.is_readable())
+            .map(|_| {
+                let mut estimator = Box::new(Estimator::of_response());
+                estimator.observe(&read);
+                estimator
+            });
         let len = if self.head_only {
             Some(0)
         } else {
@@ -429,6 +438,7 @@ impl Exchange {
             .prefixed(read)
             .filtered(filter);
         down.tokens = tokens;
+        down.estimator = estimator;
         down.note_status(grpc_status);
         if let Some(permit) = &self.permit {
             down = down.counted(permit.share());
@@ -472,7 +482,10 @@ impl Exchange {
             _ => body,
         };
         let share = std::mem::take(&mut self.share);
-        self.up = Some(Flow::new(body, sink, bodyless).counted(share).keep());
+        let up = self
+            .up
+            .insert(Flow::new(body, sink, bodyless).counted(share).keep());
+        up.estimator = self.is_metered.then(|| Box::new(Estimator::of_request()));
         Ok(())
     }
 

@@ -5,16 +5,21 @@ use crate::call::select::admit::CallSettings;
 use http::{HeaderName, HeaderValue};
 use pontoon_auth::Caller;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
+use pontoon_raft::directory::command::Owner;
 
 /// The names of the identity headers. A client's own values for them are removed.
-pub(crate) const NAMES: [&str; 6] = [
+pub(crate) const NAMES: [&str; 7] = [
     "nvcf-ncaid",
     "nvcf-sub",
     "nvcf-function-id",
     "nvcf-function-version-id",
     "nvcf-function-name",
     "nvcf-region",
+    OWNER,
 ];
+
+/// The id of the caller as an owner.
+pub(crate) const OWNER: &str = "x-pontoon-owner";
 
 /// The values of the identity headers.
 #[derive(Clone, Copy, Debug)]
@@ -23,6 +28,8 @@ pub(crate) struct IdentityValues<'a> {
     pub tenant: TenantId,
     /// `nvcf-sub`.
     pub subject: &'a str,
+    /// With the tenant, `x-pontoon-owner`.
+    pub owner: Owner,
     /// `nvcf-function-id`.
     pub function: FunctionId,
     /// `nvcf-function-version-id`.
@@ -44,6 +51,7 @@ impl<'a> IdentityValues<'a> {
         Self {
             tenant: caller.tenant,
             subject: caller.subject(),
+            owner: caller.owner,
             function: terms.function.id,
             version,
             function_name: &terms.function.name,
@@ -55,7 +63,7 @@ impl<'a> IdentityValues<'a> {
 /// The encoded identity headers. A connection caches them, because most of its calls have the same.
 #[derive(Debug)]
 pub(crate) struct IdentityHeaders {
-    ids: (TenantId, FunctionId, VersionId),
+    ids: (TenantId, Owner, FunctionId, VersionId),
     subject: String,
     function_name: String,
     headers: [Option<(HeaderName, HeaderValue)>; NAMES.len()],
@@ -73,10 +81,11 @@ impl IdentityHeaders {
             &of.version.to_string(),
             of.function_name,
             of.region,
+            &pontoon_auth::owner_id(of.tenant, of.owner),
         ];
         let header = |at: usize| Some((HeaderName::from_static(NAMES[at]), value(said[at])?));
         Self {
-            ids: (of.tenant, of.function, of.version),
+            ids: (of.tenant, of.owner, of.function, of.version),
             subject: of.subject.to_owned(),
             function_name: of.function_name.to_owned(),
             headers: std::array::from_fn(header),
@@ -90,7 +99,7 @@ impl IdentityHeaders {
 
     /// Whether the headers have these values. The region is not compared, because it is always this node's.
     pub(crate) fn matches(&self, this: &IdentityValues<'_>) -> bool {
-        self.ids == (this.tenant, this.function, this.version)
+        self.ids == (this.tenant, this.owner, this.function, this.version)
             && self.subject == this.subject
             && self.function_name == this.function_name
     }

@@ -253,6 +253,7 @@ pub(crate) fn is_ours(name: &str) -> bool {
             | CREDENTIAL
             | WORKER
             | KEEPALIVE
+            | identity_headers::OWNER
             | "forwarded"
     ) || canonical.starts_with("x-forwarded-")
         || canonical.starts_with("nvcf-")
@@ -358,6 +359,7 @@ mod tests {
         IdentityValues {
             tenant: "11111111-1111-4111-8111-111111111111".parse().unwrap(),
             subject: "alice",
+            owner: Default::default(),
             function: "22222222-2222-4222-8222-222222222222".parse().unwrap(),
             version: "33333333-3333-4333-8333-333333333333".parse().unwrap(),
             function_name: "echo",

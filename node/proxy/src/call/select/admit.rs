@@ -2,7 +2,6 @@
 //!
 //! Pure: the result depends only on the catalog, the caller and the request headers.
 
-use super::interface;
 use super::interface::Interfaces;
 use pontoon_auth::Caller;
 use pontoon_proto::fault::Fault;
@@ -31,6 +30,8 @@ pub(crate) struct CallSettings {
     pub timeout: Option<Duration>,
     /// Whether calls without an id stay with their connection's session.
     pub pins: bool,
+    /// Whether the caller's tenant has limits for its users.
+    pub has_user_limits: bool,
     /// The interfaces of `versions`.
     pub interfaces: Interfaces,
     /// The terms for the sessions of the function's inactive versions, one for each of their interfaces.
@@ -43,6 +44,7 @@ impl CallSettings {
         Self {
             interfaces: self.interfaces.clone(),
             queue: self.queue,
+            has_user_limits: self.has_user_limits,
             inactive: self.inactive.clone(),
             ..terms(self.function.clone(), self.versions.clone(), head)
         }
@@ -109,7 +111,7 @@ pub(crate) fn admit_to_sessions(
     let serves = |one: &&Arc<Version>| {
         version.is_none_or(|id| one.id == id)
             && caller.may_run(one.id)
-            && (!by_model || is_openai(catalog, one))
+            && (!by_model || catalog.is_openai(one.id))
     };
     let mut active = Vec::new();
     let mut inactive: Vec<Vec<Arc<Version>>> = Vec::new();
@@ -132,6 +134,7 @@ pub(crate) fn admit_to_sessions(
             .map(|one| catalog.queue_ms(one.id).unwrap_or(one.policy.wait_ms));
         CallSettings {
             interfaces: Interfaces::of(catalog, &versions),
+            has_user_limits: catalog.user_limits(caller.tenant).is_some(),
             queue: Duration::from_millis(queue_ms.max().unwrap_or(0)),
             ..terms(known.clone(), versions.into(), head)
         }
@@ -152,13 +155,7 @@ pub(crate) fn admit_to_sessions(
 pub(crate) fn serves_openai(catalog: &Catalog, function: FunctionId) -> bool {
     catalog
         .versions_of(function)
-        .any(|one| one.state == VersionState::Active && is_openai(catalog, one))
-}
-
-fn is_openai(catalog: &Catalog, version: &Version) -> bool {
-    catalog
-        .interface(version.id)
-        .is_some_and(|one| interface::is_openai(one))
+        .any(|one| one.state == VersionState::Active && catalog.is_openai(one.id))
 }
 
 /// Whether sessions of all these versions live in one and the same region.
@@ -205,6 +202,7 @@ pub(crate) fn terms(
             .any(|version| version.policy.pin != Pin::Never),
         versions,
         interfaces: Interfaces::default(),
+        has_user_limits: false,
         inactive: None,
     }
 }

@@ -562,6 +562,7 @@ impl World {
         });
         let counters = Arc::new(Counters::default());
         let cx = Arc::new(Context {
+            budgets: Default::default(),
             registry: crate::call::Registry::first(),
             catalog: catalog.clone(),
             tokens: Tokens::new(false),

@@ -91,6 +91,7 @@ impl AccessLog {
             failures: call.outcome.is_failure().into(),
             slot_us: slot_time.unwrap_or_default().as_micros() as u64,
             tokens: call.tokens,
+            estimated: self.estimated_tokens,
         };
         let model = call
             .model

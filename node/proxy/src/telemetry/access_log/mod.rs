@@ -17,7 +17,7 @@ use super::counters::Counters;
 use super::log_limiter::LogLimiter;
 use http::{HeaderMap, request};
 use pontoon_auth::Caller;
-use pontoon_health::{End, Ending, Facts, Model, Outcome, WorkerHealth};
+use pontoon_health::{Budget, End, Ending, Facts, Model, Outcome, WorkerHealth};
 use pontoon_llm::{Report, Tokens};
 use pontoon_net::clock;
 use pontoon_net::traces::{self, Span};
@@ -74,6 +74,10 @@ pub(crate) struct AccessLog {
     /// Why the call was rejected, or got no slot.
     pub(crate) reason: Option<&'static str>,
     pub(crate) facts: Facts,
+    /// Its user's budget, until the call is charged.
+    pub(crate) budget: Option<Arc<Budget>>,
+    /// The tokens that it was charged without a server's report.
+    pub(crate) estimated_tokens: u64,
     attempts: u32,
     /// The number of the last attempt's tunnel, as in that tunnel's own log line.
     tunnel: Option<NonZeroU64>,
@@ -123,6 +127,8 @@ impl AccessLog {
             remembered: None,
             reason: None,
             facts: Facts::default(),
+            budget: None,
+            estimated_tokens: 0,
             attempts: 0,
             tunnel: None,
             span: traces::request("call", &request.headers),

@@ -144,6 +144,8 @@ fn a_bit_in_any_record_changes_the_state_hash() {
         allowed,
         acme,
         managing,
+        user_limits,
+        user_headers,
     } = state.records.clone();
     planted_all!(&state, tenants, keys, functions, versions, regions, nodes);
     for (place, record) in audit.iter().enumerate() {
@@ -245,7 +247,25 @@ fn a_bit_in_any_record_changes_the_state_hash() {
     );
     let version = *state.records.versions.keys().next().unwrap();
     let key = *state.records.keys.keys().next().unwrap();
-    assert!(models.is_empty() && allowed.is_empty());
+    assert!(
+        models.is_empty()
+            && allowed.is_empty()
+            && user_limits.is_empty()
+            && user_headers.is_empty()
+    );
+    let tenant = *state.records.tenants.keys().next().unwrap();
+    planted(&state, "user_limits", (1..10).collect(), |other, rate| {
+        let limit = crate::catalog::command::UserLimit {
+            rate: Some(rate),
+            tokens: None,
+        };
+        other
+            .user_limits
+            .insert(tenant, imbl::OrdMap::unit(String::new(), limit));
+    });
+    planted(&state, "user_headers", vec!["x-user"; 9], |other, one| {
+        other.user_headers.insert(key, one.into());
+    });
     planted(&state, "models", vec![Arc::default(); 9], |other, one| {
         other.models.insert(version, one);
     });

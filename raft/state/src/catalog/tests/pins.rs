@@ -3,6 +3,7 @@
 //! Append variants, never insert them, and add each new one here.
 
 use crate::catalog::Catalog;
+use crate::catalog::command::UserLimitChange;
 use crate::catalog::command::*;
 use crate::catalog::recovery::next_generation;
 use crate::codec::{self, Role as Kind};
@@ -355,7 +356,30 @@ fn commands() -> Vec<Command> {
             may_manage: true,
             actor: actor(),
         },
+        user_limit(TenantId(id(1))),
+        user_header(KeyId(id(2))),
     ]
+}
+
+fn user_limit(tenant: TenantId) -> Command {
+    let change = UserLimitChange {
+        rate: Some(Some(60)),
+        tokens: Some(None),
+    };
+    Command::SetUserLimit {
+        tenant,
+        subject: "bob".to_owned(),
+        change,
+        actor: actor(),
+    }
+}
+
+fn user_header(key: KeyId) -> Command {
+    Command::SetUserHeader {
+        key,
+        header: "x-user".to_owned(),
+        actor: actor(),
+    }
 }
 
 fn needs_access_format(command: &Command) -> bool {
@@ -426,6 +450,8 @@ fn state() -> Catalog {
                 | Command::RetireModels { .. }
                 | Command::ForgetModel { .. }
                 | Command::SetTrustManage { .. }
+                | Command::SetUserLimit { .. }
+                | Command::SetUserHeader { .. }
         );
         !removes && !needs_access_format(command)
     });
@@ -694,7 +720,16 @@ fn state_with_managing_trust() -> Catalog {
         actor: actor(),
     };
     state.write_format(899, pontoon_proto::format::SAFE_DEFAULTS_FORMAT);
-    for (command, index) in [manage, forget].into_iter().zip(900..) {
+    let key = state
+        .keys()
+        .find(|key| matches!(key.kind, KeyKind::Client { .. }) && !state.one_session(key.id))
+        .unwrap()
+        .id;
+    let users = [
+        user_limit(state.tenants().next().unwrap().id),
+        user_header(key),
+    ];
+    for (command, index) in [manage, forget].into_iter().chain(users).zip(900..) {
         let reply = state.apply(index, Clock(index * 100), command, &mut Vec::new());
         assert_eq!(reply, Reply::Done, "{index}");
     }

@@ -1,0 +1,294 @@
+//! Estimates the tokens of a request or a response from its JSON, for a server that reports none (C-USR-4). Pure.
+//!
+//! It reads each byte once, and keeps none. The weights are in hundredths of a token, and were fitted to the tokenizers of common models.
+
+/// The weights of the first letter of a word, of each letter after [`SHORT_WORD`], of a digit, and of any other visible ASCII character.
+const WORD: u64 = 100;
+const LETTER: u64 = 15;
+const DIGIT: u64 = 70;
+const SYMBOL: u64 = 60;
+
+/// The weights of a character with two bytes in UTF-8, such as a Cyrillic one, and of a longer one, such as a Chinese one.
+const NARROW: u64 = 40;
+const WIDE: u64 = 75;
+
+const TOKEN: u64 = 100;
+
+/// Most words of up to this many letters are one token.
+const SHORT_WORD: u32 = 6;
+
+/// A run of this many characters of base64 is no text.
+const ENCODED_RUN: u32 = 64;
+
+/// A string with at least this many such characters is an image or a sound, which counts as [`MEDIA_TOKENS`].
+const MEDIA_MIN: u32 = 1_024;
+const MEDIA_TOKENS: u64 = 500;
+
+/// The ends of the keys under which the APIs of OpenAI, Anthropic, Ollama and llama-server return generated text.
+const OUTPUT_KEYS: [&[u8]; 8] = [
+    b"content",
+    b"text",
+    b"delta",
+    b"response",
+    b"easoning",
+    b"thinking",
+    b"rguments",
+    b"_json",
+];
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Place {
+    #[default]
+    Start,
+    Outside,
+    Number,
+    String,
+    Escape,
+    /// In `\uXXXX`, with the number of digits that were read, and their value.
+    Unicode(u8, u32),
+    /// The request is not JSON.
+    Ignored,
+}
+
+/// The state within one string.
+#[derive(Clone, Copy, Debug, Default)]
+struct Text {
+    weight: u64,
+    /// The length of the current word.
+    letters: u32,
+    /// The length and the weight of the current run of base64's characters.
+    run: u32,
+    run_weight: u64,
+    /// The length of the runs that were no text.
+    encoded: u32,
+    /// Its last bytes.
+    end: u64,
+}
+
+/// The estimate of one body.
+#[derive(Debug, Default)]
+pub struct Estimator {
+    is_response: bool,
+    place: Place,
+    text: Text,
+    /// The last string may be a key for output, and then: a colon has followed it.
+    is_output_key: bool,
+    is_output: bool,
+    weight: u64,
+}
+
+impl Text {
+    fn add(&mut self, character: u32) {
+        self.end = self.end << 8 | u64::from(character.min(0xff));
+        let byte = u8::try_from(character).unwrap_or(0xff);
+        self.letters = if byte.is_ascii_alphabetic() {
+            self.letters.saturating_add(1)
+        } else {
+            0
+        };
+        let weight = match character {
+            _ if self.letters == 1 => WORD,
+            _ if self.letters > SHORT_WORD => LETTER,
+            _ if self.letters > 1 || byte == b' ' => 0,
+            _ if byte.is_ascii_digit() => DIGIT,
+            ..0x80 => SYMBOL,
+            0x80..0x800 => NARROW,
+            _ => WIDE,
+        };
+        if byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/') {
+            self.run = self.run.saturating_add(1);
+            self.run_weight += weight;
+        } else {
+            // The line breaks of wrapped base64 are no text either.
+            let is_text = self.end_run();
+            self.weight += weight * u64::from(is_text);
+        }
+    }
+
+    /// Returns whether the run was text.
+    fn end_run(&mut self) -> bool {
+        let run = std::mem::take(&mut self.run);
+        let weight = std::mem::take(&mut self.run_weight);
+        if run < ENCODED_RUN {
+            self.weight += weight;
+        } else {
+            self.encoded = self.encoded.saturating_add(run);
+        }
+        run < ENCODED_RUN
+    }
+
+    /// A string that is not empty has at least one token.
+    fn total(mut self) -> u64 {
+        self.end_run();
+        let media = if self.encoded >= MEDIA_MIN {
+            MEDIA_TOKENS * TOKEN
+        } else {
+            u64::from(self.encoded) * LETTER
+        };
+        (self.weight + media).max(TOKEN * u64::from(self.end != 0))
+    }
+
+    fn ends_with(&self, end: &[u8]) -> bool {
+        self.end.to_be_bytes().ends_with(end)
+    }
+}
+
+impl Estimator {
+    /// Counts all strings and numbers of a request. Its keys stand in for the chat template.
+    pub fn of_request() -> Self {
+        Self::default()
+    }
+
+    /// Counts the generated text of a response, and at least one token for each event that has some.
+    pub fn of_response() -> Self {
+        Self {
+            is_response: true,
+            place: Place::Outside,
+            ..Self::default()
+        }
+    }
+
+    /// Reads the next part of the body.
+    pub fn observe(&mut self, data: &[u8]) {
+        for &byte in data {
+            self.place = match (self.place, byte) {
+                (Place::Ignored, _) => return,
+                (Place::Start, b'{') => Place::Outside,
+                // These may be a byte-order mark.
+                (Place::Start, b' ' | b'\t' | b'\r' | b'\n' | 0x80..) => Place::Start,
+                (Place::Start, _) => Place::Ignored,
+                // A stream's comment may have a single quote.
+                (Place::String, b'"' | b'\n') => self.end_string(),
+                (Place::String, b'\\') => Place::Escape,
+                (Place::String, 0x80..0xc0) => Place::String,
+                (Place::String, 0xe0..) => self.add(0x800),
+                (Place::Escape, b'u') => Place::Unicode(0, 0),
+                (Place::Escape, b'n' | b'r' | b't' | b'b' | b'f') => self.add(b'\n'.into()),
+                (Place::String | Place::Escape, _) => self.add(byte.into()),
+                (Place::Unicode(count, value), _) => {
+                    let value = value << 4 | char::from(byte).to_digit(16).unwrap_or(0);
+                    if count == 3 {
+                        self.add(value)
+                    } else {
+                        Place::Unicode(count + 1, value)
+                    }
+                }
+                (_, b'"') => Place::String,
+                (Place::Number, b'0'..=b'9' | b'.') => Place::Number,
+                // A prompt may be a list of token ids.
+                (_, b'0'..=b'9') => {
+                    self.weight += TOKEN * u64::from(!self.is_response);
+                    Place::Number
+                }
+                (_, b' ') => Place::Outside,
+                _ => {
+                    self.is_output = self.is_output_key && byte == b':';
+                    Place::Outside
+                }
+            };
+        }
+    }
+
+    fn add(&mut self, character: u32) -> Place {
+        self.text.add(character);
+        Place::String
+    }
+
+    fn end_string(&mut self) -> Place {
+        self.weight += self.open_weight();
+        let text = std::mem::take(&mut self.text);
+        self.is_output_key = self.is_response && OUTPUT_KEYS.iter().any(|key| text.ends_with(key));
+        self.is_output = false;
+        Place::Outside
+    }
+
+    fn open_weight(&self) -> u64 {
+        self.text.total() * u64::from(!self.is_response || self.is_output)
+    }
+
+    /// The tokens so far.
+    pub fn tokens(&self) -> u64 {
+        (self.weight + self.open_weight()).div_ceil(TOKEN)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use serde_json::json;
+
+    const SENTENCE: &str = "The old boat came home late with a load of fish. ";
+
+    fn estimate(mut estimator: Estimator, body: &str) -> u64 {
+        estimator.observe(body.as_bytes());
+        estimator.tokens()
+    }
+
+    fn of_prompt(content: &serde_json::Value) -> u64 {
+        estimate(
+            Estimator::of_request(),
+            &json!({"messages": [{"role": "user", "content": content}]}).to_string(),
+        )
+    }
+
+    #[test]
+    fn c_usr_4_text_counts_alike_in_any_encoding_and_media_not_by_its_bytes() {
+        assert!((1_100..1_300).contains(&of_prompt(&SENTENCE.repeat(100).into())));
+        let escaped = format!(
+            r#"{{"prompt":"{}"}}"#,
+            r"\u4f60\u597d \u0434\u0430 ".repeat(99)
+        );
+        let plain = format!(r#"{{"prompt":"{}"}}"#, "你好 да ".repeat(99));
+        assert_eq!(
+            estimate(Estimator::of_request(), &escaped),
+            estimate(Estimator::of_request(), &plain)
+        );
+        for separator in ["", "\n"] {
+            let data = format!("{}{separator}", "iVBORw0KGgo+AAAN/U9".repeat(4)).repeat(20_000);
+            let tokens = of_prompt(
+                &json!([{"type": "image_url", "image_url": {"url": format!("data:image/png;base64,{data}")}}]),
+            );
+            assert!((500..550).contains(&tokens), "{tokens}");
+        }
+        assert_eq!(
+            estimate(Estimator::of_request(), "--boundary\r\n\r\n\"RIFF\" 1 2 3"),
+            0
+        );
+    }
+
+    #[test]
+    fn c_usr_4_only_the_generated_text_of_a_response_counts() {
+        for event in [
+            r#"data: {"id":"chatcmpl-1","model":"qwen","choices":[{"index":0,"delta":{"content":" fish"},"finish_reason":null}]}"#,
+            r#"data: {"choices": [{"delta": {"role": "assistant", "content": null, "reasoning_content": "."}}]}"#,
+            r#"data: {"type":"content_block_delta","index":0,"delta":{"type":"input_json_delta","partial_json":"ab"}}"#,
+            r#"data: {"type":"response.output_text.delta","item_id":"msg_1","delta":"好"}"#,
+            r#"{"model":"qwen","message":{"role":"assistant","content":" "},"done":false}"#,
+        ] {
+            assert_eq!(
+                estimate(
+                    Estimator::of_response(),
+                    &format!(": a \" comment\n{event}\n\n").repeat(40)
+                ),
+                40,
+                "{event}"
+            );
+        }
+        let whole = json!({"id": "chatcmpl-1", "choices": [{"message": {"content": SENTENCE.repeat(10)}}], "data": [{"embedding": [0.5, 1.5]}]});
+        assert!((110..130).contains(&estimate(Estimator::of_response(), &whole.to_string())));
+    }
+
+    proptest! {
+        #[test]
+        fn frames_do_not_change_an_estimate(text in ".{0,200}", cut in 0..900_usize, is_response: bool) {
+            let new = || if is_response { Estimator::of_response() } else { Estimator::of_request() };
+            let body = json!({"content": text}).to_string();
+            let (first, second) = body.as_bytes().split_at(cut.min(body.len()));
+            let mut estimator = new();
+            estimator.observe(first);
+            estimator.observe(second);
+            prop_assert_eq!(estimator.tokens(), estimate(new(), &body));
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Tells an OAuth client, such as one for MCP, which issuer it needs a token from (RFC 9728, C-MCP-1).
+
+use crate::call::rewrite::{cors, request_head};
+use crate::call::{Call, local};
+use bytes::Bytes;
+use http::header::WWW_AUTHENTICATE;
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
+use pontoon_proto::key;
+use pontoon_scheduler::SessionService;
+
+const WELL_KNOWN: &str = "/.well-known/oauth-protected-resource";
+
+/// The metadata of a resource, if an unauthenticated call asks for it.
+pub(super) fn metadata<J: SessionService>(call: &Call<'_, J>) -> Option<Response<Bytes>> {
+    let path = call.parts.uri.path().strip_prefix(WELL_KNOWN)?;
+    let has_key = call
+        .head
+        .credential
+        .is_ok_and(|credential| credential.starts_with(key::PREFIX));
+    if call.parts.method != Method::GET || has_key || !(path.is_empty() || path.starts_with('/')) {
+        return None;
+    }
+    let catalog = call.cx.catalog.state();
+    let resource = catalog.resource_at(request_head::authority(call.parts).ok()?.as_str(), path)?;
+    let document = serde_json::json!({
+        "resource": resource.url,
+        "authorization_servers": resource.issuers,
+        "bearer_methods_supported": ["header"],
+    });
+    Some(local::with_body(
+        StatusCode::OK,
+        "application/json",
+        document.to_string().into(),
+    ))
+}
+
+/// Names the metadata in the headers of a 401, if the call's path belongs to a resource.
+pub(in crate::call) fn challenge<J: SessionService>(
+    call: &Call<'_, J>,
+    headers: &mut HeaderMap,
+) -> Option<()> {
+    let catalog = call.cx.catalog.state();
+    let resource = catalog.resource_above(
+        request_head::authority(call.parts).ok()?.as_str(),
+        call.parts.uri.path(),
+    )?;
+    let challenge = format!(
+        "Bearer resource_metadata=\"{}{WELL_KNOWN}{}\"",
+        resource.origin, resource.path
+    );
+    headers.insert(WWW_AUTHENTICATE, HeaderValue::try_from(challenge).ok()?);
+    cors::expose_name(headers, WWW_AUTHENTICATE.as_str());
+    Some(())
+}
