@@ -11,6 +11,12 @@ pub(super) const KEY_VARIABLE: &str = "PONTOON_WORKER_KEY";
 /// The environment variable with the worker token.
 pub(super) const TOKEN_VARIABLE: &str = "PONTOON_WORKER_TOKEN";
 
+/// The environment variable with the URL of `--proxy`, which may have a password.
+pub(super) const PROXY_VARIABLE: &str = "PONTOON_PROXY";
+
+/// The variables that no child process inherits.
+pub(super) const SECRET_VARIABLES: [&str; 3] = [KEY_VARIABLE, TOKEN_VARIABLE, PROXY_VARIABLE];
+
 /// Returns `None` if there is no file, and the variable is unset or empty.
 pub(super) fn read_token(file: Option<&Path>) -> Result<Option<WorkerToken>, Stop> {
     let (source, text) = match file {

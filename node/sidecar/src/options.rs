@@ -187,6 +187,8 @@ pub struct Options {
     #[arg(
         long,
         value_name = "http://[USER:PASSWORD@]HOST:PORT",
+        env = crate::credentials::PROXY_VARIABLE,
+        hide_env_values = true,
         help_heading = "Network"
     )]
     pub proxy: Option<String>,
@@ -319,7 +321,7 @@ impl Options {
         let grpc_worker = grpc_worker
             .transpose()
             .map_err(|why| usage(&format!("--grpc-worker: {why}")))?;
-        let proxy = match &self.proxy {
+        let proxy = match self.proxy.as_ref().filter(|url| !url.is_empty()) {
             None => ForwardProxy::from_environment(),
             Some(url) => ForwardProxy::new(url).map_err(|why| usage(&format!("--proxy {why}")))?,
         };

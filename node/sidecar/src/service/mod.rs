@@ -11,7 +11,7 @@ pub(super) use systemd::{install, mode, uninstall};
 pub(super) use windows::{install, mode, uninstall};
 
 use crate::Stop;
-use crate::credentials::{KEY_VARIABLE, TOKEN_VARIABLE};
+use crate::credentials::{KEY_VARIABLE, PROXY_VARIABLE, TOKEN_VARIABLE};
 use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::Path;
@@ -25,11 +25,12 @@ type Variables = BTreeMap<String, String>;
 const ORIGIN: &str = "PONTOON_INSTALL_URL";
 
 /// The variables that the sidecar itself needs.
-const OF_SIDECAR: [&str; 15] = [
+const OF_SIDECAR: [&str; 16] = [
     "PATH",
     pontoon_net::log::FILTER_VARIABLE,
     TOKEN_VARIABLE,
     KEY_VARIABLE,
+    PROXY_VARIABLE,
     ORIGIN,
     crate::worker::users::VARIABLE,
     "PONTOON_CA_FILE",
@@ -75,6 +76,23 @@ fn service_arguments<E>(
     Ok(kept)
 }
 
+/// Moves a `--proxy` with a password out of a service's arguments, which every user can read. Returns whether there was one.
+fn hide_proxy(arguments: &mut Vec<String>, variables: &mut Variables) -> bool {
+    let own = arguments.iter().take_while(|word| *word != "--");
+    let found = own
+        .enumerate()
+        .find_map(|(at, word)| match word.strip_prefix("--proxy")? {
+            "" => Some((at..at + 2, arguments.get(at + 1)?.clone())),
+            rest => Some((at..at + 1, rest.strip_prefix('=')?.to_owned())),
+        });
+    let Some((words, url)) = found.filter(|(_, url)| url.contains('@')) else {
+        return false;
+    };
+    arguments.drain(words);
+    variables.insert(PROXY_VARIABLE.to_owned(), url);
+    true
+}
+
 /// Prints the report of `--check`, and returns it if the check has passed.
 fn check_report(output: &Output) -> Result<String, Stop> {
     let report = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -109,4 +127,38 @@ pub(super) fn usage(text: &str) -> Stop {
 /// A closed pipe is not an error.
 pub(super) fn say(line: &str) {
     drop(writeln!(std::io::stdout(), "{line}"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn k_ops_3_proxy_password_is_no_argument_of_a_service() {
+        for (given, kept, hidden) in [
+            (
+                "--proxy http://a:b@p:1 --name x",
+                "--name x",
+                Some("http://a:b@p:1"),
+            ),
+            (
+                "--name x --proxy=http://a:b@p:1",
+                "--name x",
+                Some("http://a:b@p:1"),
+            ),
+            ("--proxy http://p:1", "--proxy http://p:1", None),
+            ("-- serve --proxy a@b", "-- serve --proxy a@b", None),
+        ] {
+            let mut arguments = Vec::from_iter(given.split(' ').map(str::to_owned));
+            let mut variables = Variables::new();
+            assert_eq!(hide_proxy(&mut arguments, &mut variables), hidden.is_some());
+            assert_eq!(
+                (
+                    &*arguments.join(" "),
+                    variables.get(PROXY_VARIABLE).map(String::as_str)
+                ),
+                (kept, hidden)
+            );
+        }
+    }
 }

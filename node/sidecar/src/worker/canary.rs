@@ -4,7 +4,7 @@
 //! stall at all nodes.
 
 use super::{CANARY_VARIABLE, supervisor};
-use crate::credentials::{KEY_VARIABLE, TOKEN_VARIABLE};
+use crate::credentials::SECRET_VARIABLES;
 use crate::incarnation::WorkerIncarnation;
 use pontoon_net::clock;
 use std::process::Stdio;
@@ -79,7 +79,9 @@ async fn once(command: &str) -> Result<(), String> {
     let words = ["/bin/sh", "-c", command].map(Into::into);
     let failed = |error| format!("cannot start it: {error}");
     let mut process = Command::from(supervisor::command(&words).map_err(failed)?);
-    process.env_remove(KEY_VARIABLE).env_remove(TOKEN_VARIABLE);
+    for name in SECRET_VARIABLES {
+        process.env_remove(name);
+    }
     process.env(CANARY_VARIABLE, "1");
     let child = process.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
     let mut running = Running(child.map_err(failed)?);

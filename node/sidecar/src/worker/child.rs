@@ -6,7 +6,7 @@
 use super::first_start::{FirstStart, SERVICE_VARIABLE};
 use super::{port, supervisor};
 use crate::Stop;
-use crate::credentials::{KEY_VARIABLE, TOKEN_VARIABLE};
+use crate::credentials::SECRET_VARIABLES;
 use crate::options::Settings;
 use pontoon_net::{clock, platform};
 use pontoon_proto::backoff::Backoff;
@@ -78,7 +78,9 @@ impl Child {
         };
         let mut command = Command::from(supervisor::command(&self.command).map_err(failed)?);
         // The worker must not have the key, with which it could attach others.
-        command.env_remove(KEY_VARIABLE).env_remove(TOKEN_VARIABLE);
+        for name in SECRET_VARIABLES {
+            command.env_remove(name);
+        }
         command.env_remove(SERVICE_VARIABLE);
         self.first_start = None;
         if !self.failed

@@ -12,10 +12,10 @@ mod user;
 mod variables;
 
 use super::{
-    Mode, OF_SIDECAR, ORIGIN, PREFIX, Variables, check_report, failed, say, service_arguments,
-    usage,
+    Mode, OF_SIDECAR, ORIGIN, PREFIX, Variables, check_report, failed, hide_proxy, say,
+    service_arguments, usage,
 };
-use crate::credentials::{KEY_VARIABLE, TOKEN_VARIABLE, read_token};
+use crate::credentials::{KEY_VARIABLE, PROXY_VARIABLE, TOKEN_VARIABLE, read_token};
 use crate::worker::first_start::SERVICE_VARIABLE;
 use crate::worker::users;
 use crate::{Options, Stop, check};
@@ -99,10 +99,14 @@ impl Service {
         Self::labelled(options.name.as_ref().unwrap_or(&options.worker))
     }
 
+    fn options(&self) -> Option<Options> {
+        parse(&unit::arguments(&fs::read_to_string(&self.unit).ok()?)?)
+    }
+
     /// The installed services with the `--name` of these options, and their addresses.
     fn namesakes(options: &Options) -> Vec<(Self, String)> {
         let address = |service: &Self| {
-            let installed = parse(&unit::arguments(&fs::read_to_string(&service.unit).ok()?)?)?;
+            let installed = service.options()?;
             (installed.name.is_some() && installed.name == options.name).then_some(installed.worker)
         };
         let all = Self::installed().into_iter();
@@ -121,9 +125,15 @@ impl Service {
                 .iter()
                 .position(|(_, address)| !is_listening(address))
         });
+        // Names that differ only outside ASCII have the same label.
+        let is_taken = || {
+            Self::first_of(options)
+                .options()
+                .is_some_and(|other| other.name.is_some() && other.name != options.name)
+        };
         match (replaced, &options.name) {
             (Some(index), _) => namesakes.swap_remove(index).0,
-            (None, Some(name)) if !namesakes.is_empty() => {
+            (None, Some(name)) if !namesakes.is_empty() || is_taken() => {
                 let mut numbered = (2..)
                     .map(|number| Self::named(format!("{}_{number}", Self::labelled(name).name)));
                 numbered
@@ -241,7 +251,8 @@ fn require_root() -> Result<(), Stop> {
 /// Installs or upgrades a service. Without options, upgrades the installed ones.
 pub(crate) fn install(options: Options) -> Result<(), Stop> {
     require_root()?;
-    let arguments = service_arguments(std::env::args_os().skip(2).map(|word| word.into_string()))?;
+    let mut arguments =
+        service_arguments(std::env::args_os().skip(2).map(|word| word.into_string()))?;
     let all = variables::of_user(options.env_on_stdin)?;
     let mut variables = all.clone();
     variables.retain(|name, value| OF_SIDECAR.contains(&name.as_str()) && !value.is_empty());
@@ -258,6 +269,7 @@ pub(crate) fn install(options: Options) -> Result<(), Stop> {
         }
         return upgrade(&variables);
     }
+    hide_proxy(&mut arguments, &mut variables);
     if options.command.is_empty() && !options.env.is_empty() {
         return Err(usage(
             "--env is for a worker that the sidecar runs: append `-- COMMAND`, or omit it",
@@ -312,6 +324,7 @@ fn renew_environment(service: &Service, variables: &mut Variables) -> Vec<u8> {
     let internal = [
         TOKEN_VARIABLE,
         KEY_VARIABLE,
+        PROXY_VARIABLE,
         ORIGIN,
         SERVICE_VARIABLE,
         users::VARIABLE,
@@ -371,7 +384,17 @@ fn upgrade(given: &Variables) -> Result<(), Stop> {
         let ServiceFiles {
             unit, environment, ..
         } = service.installed_texts().ok_or_else(edited)?;
-        if !unit.contains(&service.guard()) {
+        // An earlier release has written the password into the unit.
+        let unit = Some(unit).filter(|_| !hide_proxy(&mut plan.arguments, &mut plan.variables));
+        if unit.is_none() {
+            say(
+                "Rewriting its unit, which showed the proxy's password to every user. Change that password.",
+            );
+        }
+        if unit
+            .as_ref()
+            .is_some_and(|unit| !unit.contains(&service.guard()))
+        {
             say(
                 "A shutdown doesn't wait for this sidecar's drain. To change that, run the install line with its options.",
             );
@@ -380,7 +403,7 @@ fn upgrade(given: &Variables) -> Result<(), Stop> {
             service,
             plan,
             &User::of(Some(&user))?,
-            Some(unit),
+            unit,
             environment,
         )?);
     }

@@ -3,7 +3,9 @@
 //! It is below Program Files, where no other user can have created it first. Only administrators and the service can read it.
 
 use crate::credentials::{TOKEN_VARIABLE, read_token};
-use crate::service::{OF_SIDECAR, PREFIX, Variables, failed, say, service_arguments, usage};
+use crate::service::{
+    OF_SIDECAR, PREFIX, Variables, failed, hide_proxy, say, service_arguments, usage,
+};
 use crate::{Options, Stop};
 use pontoon_net::host::atomic_file;
 use pontoon_net::{platform, text};
@@ -87,6 +89,7 @@ impl Files {
         if let Some(token) = read_token(options.worker_token_file.as_deref())? {
             variables.insert(TOKEN_VARIABLE.to_owned(), token.expose());
         }
+        hide_proxy(&mut arguments, &mut variables);
         let drain_seconds = options
             .drain_timeout
             .as_secs()
