@@ -22,8 +22,8 @@ pub use traffic::{
     function_labels,
 };
 pub use usage::{
-    DAY, DAYS_KEPT as USAGE_DAYS_KEPT, DailyUsage, Group as UsageGroup, ROWS_MAX as USAGE_ROWS_MAX,
-    Table as UsageTable, Totals as UsageTotals,
+    DAY, DAYS_KEPT as USAGE_DAYS_KEPT, DailyUsage, Group as UsageGroup, OTHER as USAGE_OTHER,
+    ROWS_MAX as USAGE_ROWS_MAX, Table as UsageTable, Totals as UsageTotals,
 };
 pub use workers::{
     Departure, Facts as FleetFacts, Fleet, Health, HealthCell, HealthState, HealthStates, Losses,

@@ -24,6 +24,12 @@ const ENCODED_RUN: u32 = 64;
 const MEDIA_MIN: u32 = 1_024;
 const MEDIA_TOKENS: u64 = 500;
 
+/// The ends of a request's keys whose values are text, whatever they look like.
+const PROMPT_KEYS: [&[u8]; 3] = [b"content", b"text", b"prompt"];
+
+/// A request's text counts up to this many tokens, which exceeds the context of models. It limits the time that one request can take.
+const REQUEST_TOKENS_MAX: u64 = 1_000_000;
+
 /// The ends of the keys under which the APIs of OpenAI, Anthropic, Ollama and llama-server return generated text.
 const OUTPUT_KEYS: [&[u8]; 8] = [
     b"content",
@@ -61,6 +67,8 @@ struct Text {
     run_weight: u64,
     /// The length of the runs that were no text.
     encoded: u32,
+    /// It is a prompt, so it has no encoded runs.
+    is_prompt: bool,
     /// Its last bytes.
     end: u64,
 }
@@ -71,10 +79,15 @@ pub struct Estimator {
     is_response: bool,
     place: Place,
     text: Text,
-    /// The last string may be a key for output, and then: a colon has followed it.
-    is_output_key: bool,
-    is_output: bool,
+    /// The last string ends like a key for text.
+    is_text_key: bool,
+    /// A colon has followed it.
+    is_text: bool,
     weight: u64,
+}
+
+fn is_base64(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/')
 }
 
 impl Text {
@@ -95,7 +108,7 @@ impl Text {
             0x80..0x800 => NARROW,
             _ => WIDE,
         };
-        if byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/') {
+        if is_base64(byte) && !self.is_prompt {
             self.run = self.run.saturating_add(1);
             self.run_weight += weight;
         } else {
@@ -149,8 +162,21 @@ impl Estimator {
     }
 
     /// Reads the next part of the body.
-    pub fn observe(&mut self, data: &[u8]) {
-        for &byte in data {
+    pub fn observe(&mut self, mut data: &[u8]) {
+        while let Some((&byte, rest)) = data.split_first() {
+            if self.place == Place::String && self.text.run >= ENCODED_RUN && is_base64(byte) {
+                let length = data.iter().take_while(|byte| is_base64(**byte)).count();
+                self.text.run = self
+                    .text
+                    .run
+                    .saturating_add(length.try_into().unwrap_or(u32::MAX));
+                data = &data[length..];
+                continue;
+            }
+            if !self.is_response && self.weight + self.text.weight >= REQUEST_TOKENS_MAX * TOKEN {
+                return;
+            }
+            data = rest;
             self.place = match (self.place, byte) {
                 (Place::Ignored, _) => return,
                 (Place::Start, b'{') => Place::Outside,
@@ -173,7 +199,10 @@ impl Estimator {
                         Place::Unicode(count + 1, value)
                     }
                 }
-                (_, b'"') => Place::String,
+                (_, b'"') => {
+                    self.text.is_prompt = self.is_text && !self.is_response;
+                    Place::String
+                }
                 (Place::Number, b'0'..=b'9' | b'.') => Place::Number,
                 // A prompt may be a list of token ids.
                 (_, b'0'..=b'9') => {
@@ -182,7 +211,7 @@ impl Estimator {
                 }
                 (_, b' ') => Place::Outside,
                 _ => {
-                    self.is_output = self.is_output_key && byte == b':';
+                    self.is_text = self.is_text_key && byte == b':';
                     Place::Outside
                 }
             };
@@ -197,13 +226,18 @@ impl Estimator {
     fn end_string(&mut self) -> Place {
         self.weight += self.open_weight();
         let text = std::mem::take(&mut self.text);
-        self.is_output_key = self.is_response && OUTPUT_KEYS.iter().any(|key| text.ends_with(key));
-        self.is_output = false;
+        let keys: &[&[u8]] = if self.is_response {
+            &OUTPUT_KEYS
+        } else {
+            &PROMPT_KEYS
+        };
+        self.is_text_key = keys.iter().any(|key| text.ends_with(key));
+        self.is_text = false;
         Place::Outside
     }
 
     fn open_weight(&self) -> u64 {
-        self.text.total() * u64::from(!self.is_response || self.is_output)
+        self.text.total() * u64::from(!self.is_response || self.is_text)
     }
 
     /// The tokens so far.
@@ -251,6 +285,7 @@ mod tests {
             );
             assert!((500..550).contains(&tokens), "{tokens}");
         }
+        assert!(of_prompt(&"GATTACA".repeat(10_000).into()) > 10_000);
         assert_eq!(
             estimate(Estimator::of_request(), "--boundary\r\n\r\n\"RIFF\" 1 2 3"),
             0

@@ -49,11 +49,15 @@ async fn follow(node: NodeId, budgets: Budgets, cluster: Cluster, peers: Peers) 
     let mut request = BudgetRequest::default();
     let mut ticks = wakes::ticks(INTERVAL);
     loop {
-        while let Ok(page) = peers.budgets_at(node, request.clone(), TIMEOUT).await {
-            budgets.receive(&cluster.catalog().state(), &mut request, &page);
-            if !page.has_more {
-                break;
-            }
+        let Ok(page) = peers.budgets_at(node, request.clone(), TIMEOUT).await else {
+            // The calls of an outage must not count against the rates all at once.
+            request.is_current = false;
+            ticks.tick().await;
+            continue;
+        };
+        budgets.receive(&cluster.catalog().state(), &mut request, &page);
+        if page.has_more {
+            continue;
         }
         ticks.tick().await;
     }

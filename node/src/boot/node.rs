@@ -164,9 +164,9 @@ pub(super) async fn run(
             .zip(lineage.as_ref())
             .map(|(socket, lineage)| reload::serve(socket, &parts, lineage));
         tokio::select! {
-        biased;
-        () = exit::drain_on_signal(&parts, &mut stops) => Ok(None),
-        Some(handover) = OptionFuture::from(reloads) => Ok(Some(handover)),
+            biased;
+            () = exit::drain_on_signal(&parts, &mut stops) => Ok(None),
+            Some(handover) = OptionFuture::from(reloads) => Ok(Some(handover)),
         }
     };
     let expelled = registration::keep(config.clone(), cluster.clone(), peers.clone());

@@ -228,7 +228,8 @@ impl Budgets {
 
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.0.state.lock();
-        state.table.keep_from(today());
+        // A clock may step back across midnight.
+        state.table.keep_from(today().saturating_sub(1));
         state
     }
 }
@@ -263,6 +264,11 @@ impl State {
 }
 
 impl Budget {
+    /// The same with the limits that the catalog has by now.
+    pub fn renewed(&self, catalog: &Catalog) -> Option<Self> {
+        self.all.of(catalog, self.tenant, self.owner, &self.subject)
+    }
+
     /// The state of its rate, if it has one.
     pub fn calls(&self) -> Option<Allowance> {
         let limit = self.limit.rate?;

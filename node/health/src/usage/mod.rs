@@ -5,8 +5,7 @@
 
 mod table;
 
-pub(crate) use table::OTHER;
-pub use table::{Group, Table, Totals};
+pub use table::{Group, OTHER, Table, Totals};
 
 use parking_lot::Mutex;
 use pontoon_net::host::atomic_file;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use uuid::Uuid;
 
 /// The subject of the callers beyond a table's limit.
-pub(crate) const OTHER: &str = "(other)";
+pub const OTHER: &str = "(other)";
 
 /// The fields of a row besides its subject. Ids are numbers, which compare faster; 0 is none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -292,11 +292,11 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
         // A reload waits briefly for a call that it can't take over.
         registration.set_claim(Claim::None);
         tokio::select! {
-        biased;
-        () = registration.reached(Phase::Paused), if can_hand_off => ControlFlow::Break(None),
-        () = registration.reached(Phase::Retired) => ControlFlow::Continue(Err(Fault::WorkerLost)),
-        stream = self.retry_stream(prepared, unless_delivered) => ControlFlow::Continue(stream),
-        () = exchange.client_leaves() => ControlFlow::Break(Some(Ending::LeftEarly)),
+            biased;
+            () = registration.reached(Phase::Paused), if can_hand_off => ControlFlow::Break(None),
+            () = registration.reached(Phase::Retired) => ControlFlow::Continue(Err(Fault::WorkerLost)),
+            stream = self.retry_stream(prepared, unless_delivered) => ControlFlow::Continue(stream),
+            () = exchange.client_leaves() => ControlFlow::Break(Some(Ending::LeftEarly)),
         }
     }
 

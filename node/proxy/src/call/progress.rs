@@ -169,11 +169,14 @@ impl<'a> Progress<'a> {
         };
         let mut format = ReplyFormat::of(call.parts);
         format.body = self.error_body;
-        let explanation = self
+        let limits = self
             .log
             .budget
             .as_ref()
-            .and_then(|budget| budget::explain(error.fault, budget));
+            .and_then(|budget| budget.renewed(&call.cx.catalog.state()));
+        let explanation = limits
+            .as_ref()
+            .and_then(|limits| budget::explain(error.fault, limits));
         format.detail = match &error.reason {
             Reason::Public(reason) => Some(*reason),
             Reason::Detail(detail) => Some(&**detail),
@@ -202,7 +205,7 @@ impl<'a> Progress<'a> {
                 .insert(REASON, HeaderValue::from_static(reason));
             cors::expose_name(response.headers_mut(), REASON);
         }
-        if let Some(budget) = &self.log.budget {
+        if let Some(budget) = &limits {
             budget::describe(response.headers_mut(), budget);
         }
         if response.headers().contains_key(WWW_AUTHENTICATE) {

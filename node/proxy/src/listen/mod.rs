@@ -171,10 +171,10 @@ async fn accept<J: SessionService>(
     let mut paused = pin!(cx.registry.paused.cancelled());
     loop {
         let accepted = tokio::select! {
-        biased;
-        () = leaving.reached(Stage::Draining) => return,
-        () = &mut paused => return listener.close().for_each(start),
-        accepted = listener.accept() => accepted,
+            biased;
+            () = leaving.reached(Stage::Draining) => return,
+            () = &mut paused => return listener.close().for_each(start),
+            accepted = listener.accept() => accepted,
         };
         match accepted {
             Ok(accepted) => start(accepted),

@@ -71,7 +71,7 @@ impl Limiter {
     /// Begins to check one open against its limits.
     pub(crate) fn admission(self: &Arc<Self>, request: &CallRequest) -> Admission {
         let mut admission = self.begin(request.tenant, request.is_admitted);
-        admission.budget.clone_from(&request.budget);
+        admission.budget = request.budget.clone().filter(|_| !request.unslotted);
         admission
     }
 
@@ -356,11 +356,17 @@ impl Admission {
 
     /// Checks the tokens again, for a call that has waited for this version.
     pub(crate) fn check_tokens(&self, version: VersionId) -> Result<(), Fault> {
-        let budget = self
+        let renew = |budget: &Arc<Budget>| {
+            let catalog = self.limiter.cluster.catalog().state();
+            budget
+                .renewed(&catalog)
+                .filter(|_| catalog.is_openai(version))
+        };
+        let checked = self
             .budget
             .as_ref()
-            .filter(|_| self.limiter.cluster.catalog().state().is_openai(version));
-        let checked = budget.map_or(Ok(()), |budget| budget.check_tokens());
+            .and_then(renew)
+            .map_or(Ok(()), |budget| budget.check_tokens());
         checked.inspect_err(|_| self.limiter.metrics.opens_refused.add("user_tokens"))
     }
 

@@ -124,12 +124,15 @@ async fn prepare(
         sleep(POLL_INTERVAL).await;
     }
     check_fallback(parts, lineage).await?;
-    let successor = Successor::check(lineage, &parts.sockets, false).await.map_err(|reply| {
-if reply.text == TOO_OLD && parts.cluster.catalog().state().has_format_13() {
-return Reply::new(Outcome::Failed, format!("{TOO_OLD}. Don't restart the node with it, because it can't read this cluster's data: install the newer release again."));
-}
-reply
-})?;
+    let successor = match Successor::check(lineage, &parts.sockets, false).await {
+        Err(reply) if reply.text == TOO_OLD && parts.cluster.catalog().state().has_format_13() => {
+            let text = format!(
+                "{TOO_OLD}. Don't restart the node with it, because it can't read this cluster's data: install the newer release again."
+            );
+            return Err(Reply::new(Outcome::Failed, text));
+        }
+        checked => checked?,
+    };
     if !parts
         .retired
         .releases()

@@ -14,6 +14,13 @@ pub struct Resource<'a> {
     pub path: &'a str,
     /// Never empty.
     pub issuers: Vec<&'a str>,
+    /// The scopes that their trusts require, which a client must request.
+    pub scopes: Vec<&'a str>,
+}
+
+fn is_quotable(text: &str) -> bool {
+    text.bytes()
+        .all(|byte| byte.is_ascii_graphic() && byte != b'"' && byte != b'\\')
 }
 
 /// The origin and the path of an HTTP URL that has nothing else, and that a header can quote.
@@ -22,9 +29,7 @@ fn split(url: &str) -> Option<(&str, &str)> {
         .strip_prefix("https://")
         .or_else(|| url.strip_prefix("http://"))?;
     let path = rest.find('/').map_or("", |start| &rest[start..]);
-    let is_plain = url
-        .bytes()
-        .all(|byte| byte.is_ascii_graphic() && !b"?#\"\\".contains(&byte));
+    let is_plain = is_quotable(url) && !url.contains(['?', '#']);
     is_plain.then(|| {
         (
             &url[..url.len() - path.len()],
@@ -60,27 +65,37 @@ impl Catalog {
             audience: String::new(),
         };
         let entries = self.indexes.resources.range((wanted.clone(), first)..);
-        let mut trusts = entries
-            .take_while(|(location, _)| *location == wanted)
-            .filter_map(|(_, party)| match party {
-                TrustedParty::Issuer { issuer, audience }
-                    if !matches!(self.trust_rules(party).keys, SigningKeys::Jwks(_)) =>
-                {
-                    Some((issuer.as_str(), audience.as_str()))
-                }
-                _ => None,
+        let mut resource: Option<Resource<'_>> = None;
+        for (_, party) in entries.take_while(|(location, _)| *location == wanted) {
+            let rules = self.trust_rules(party);
+            let TrustedParty::Issuer { issuer, audience } = party else {
+                continue;
+            };
+            if matches!(rules.keys, SigningKeys::Jwks(_)) {
+                continue;
+            }
+            let (origin, path) = split(audience)?;
+            let found = resource.get_or_insert(Resource {
+                url: audience,
+                origin,
+                path,
+                issuers: Vec::new(),
+                scopes: Vec::new(),
             });
-        let (issuer, url) = trusts.next()?;
-        let (origin, path) = split(url)?;
-        let others = trusts
-            .filter(|(_, other)| *other == url)
-            .map(|(issuer, _)| issuer);
-        Some(Resource {
-            url,
-            origin,
-            path,
-            issuers: std::iter::once(issuer).chain(others).collect(),
-        })
+            if found.url == audience {
+                found.issuers.push(issuer);
+                for (name, scope) in &rules.restrictions.claims {
+                    if name == "scope"
+                        && is_quotable(scope)
+                        && scope != "offline_access"
+                        && !found.scopes.contains(&&**scope)
+                    {
+                        found.scopes.push(scope);
+                    }
+                }
+            }
+        }
+        resource
     }
 
     /// The innermost resource that a path belongs to.

@@ -22,11 +22,14 @@ pub(super) fn metadata<J: SessionService>(call: &Call<'_, J>) -> Option<Response
     }
     let catalog = call.cx.catalog.state();
     let resource = catalog.resource_at(request_head::authority(call.parts).ok()?.as_str(), path)?;
-    let document = serde_json::json!({
+    let mut document = serde_json::json!({
         "resource": resource.url,
         "authorization_servers": resource.issuers,
         "bearer_methods_supported": ["header"],
     });
+    if !resource.scopes.is_empty() {
+        document["scopes_supported"] = resource.scopes.into();
+    }
     Some(local::with_body(
         StatusCode::OK,
         "application/json",
@@ -44,10 +47,13 @@ pub(in crate::call) fn challenge<J: SessionService>(
         request_head::authority(call.parts).ok()?.as_str(),
         call.parts.uri.path(),
     )?;
-    let challenge = format!(
+    let mut challenge = format!(
         "Bearer resource_metadata=\"{}{WELL_KNOWN}{}\"",
         resource.origin, resource.path
     );
+    if !resource.scopes.is_empty() {
+        challenge += &format!(", scope=\"{}\"", resource.scopes.join(" "));
+    }
     headers.insert(WWW_AUTHENTICATE, HeaderValue::try_from(challenge).ok()?);
     cors::expose_name(headers, WWW_AUTHENTICATE.as_str());
     Some(())

@@ -122,9 +122,9 @@ async fn fill<J: SessionService>(
             start + TIMEOUT + Duration::from_secs((buffer.bytes.len() / RATE_MIN) as u64);
         let timed_out = |_| Fault::BodyTimeout;
         let frame = tokio::select! {
-        biased;
-        () = call.registration.reached(Phase::Paused) => return Ok(Filled::Paused),
-        frame = timeout_at(deadline, poll_fn(|cx| source.poll_data(cx))) => frame.map_err(timed_out)?,
+            biased;
+            () = call.registration.reached(Phase::Paused) => return Ok(Filled::Paused),
+            frame = timeout_at(deadline, poll_fn(|cx| source.poll_data(cx))) => frame.map_err(timed_out)?,
         };
         let frame = match frame {
             Some(Ok(frame)) => frame,
