@@ -75,6 +75,22 @@ pub fn printable(text: &str) -> String {
         .collect()
 }
 
+/// Replaces control characters, and those that reorder text or are invisible, and truncates the name to `max` bytes. Names are untrusted, and must
+/// neither control a terminal nor look like another name. The joiners U+200C and U+200D stay, because scripts and emoji need them.
+pub fn printable_name(name: &str, max: usize) -> String {
+    let is_hidden = |c: char| {
+        c.is_control()
+            || matches!(
+                c,
+                '\u{ad}' | '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{feff}'
+            )
+            || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}')
+    };
+    let mut shown = name[..name.floor_char_boundary(max)].replace(is_hidden, "\u{fffd}");
+    shown.truncate(shown.floor_char_boundary(max));
+    shown
+}
+
 /// A connection's protocol, according to its first bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {

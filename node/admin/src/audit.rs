@@ -48,7 +48,9 @@ fn view(audit: &Audit, origin: Option<&Origin>) -> pb::Audit {
 fn named(catalog: &Catalog, name: &str) -> Vec<String> {
     let tenant = catalog.tenant_by_name(name);
     let tenant = tenant.map(|tenant| tenant.id.to_string());
-    let functions = catalog.functions().filter(|function| function.name == name);
+    let functions = catalog
+        .functions()
+        .filter(|function| function.name == name || catalog.has_qualified_name(function, name));
     tenant
         .into_iter()
         .chain(functions.map(|function| function.id.to_string()))

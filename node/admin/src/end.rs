@@ -8,6 +8,7 @@ use futures::future::join_all;
 use futures::{StreamExt as _, stream};
 use pontoon_auth::user_name;
 use pontoon_proto::admin as pb;
+use pontoon_proto::connect::printable_name;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{KeyId, RequestId, TenantId, WorkerId};
 use pontoon_proto::peer::{CallInFlight, EndCallsRequest};
@@ -30,6 +31,9 @@ const CONCURRENT_MAX: usize = 1_000;
 
 /// The maximum number of sessions, and of calls, in a reply.
 const LISTED_MAX: usize = 1_000;
+
+/// The part of a subject that fits an audit entry, in bytes.
+const AUDITED_SUBJECT_MAX: usize = 160;
 
 /// The sessions and calls that a request names.
 enum Selector<'a> {
@@ -57,6 +61,25 @@ impl Selector<'_> {
             }
         }
         request
+    }
+
+    /// The object of its audit entry, and that entry's target.
+    fn describe(&self) -> (String, String) {
+        match self {
+            Self::Call(id) => (format!("call {id}"), id.to_string()),
+            Self::Worker(id) => (format!("the calls of worker {id}"), id.to_string()),
+            Self::Key(id) => (
+                format!("the sessions and calls of key {id}"),
+                id.to_string(),
+            ),
+            Self::Subject(tenant, subject) => (
+                format!(
+                    "the sessions and calls of user {} of tenant {tenant}",
+                    printable_name(subject, AUDITED_SUBJECT_MAX)
+                ),
+                tenant.to_string(),
+            ),
+        }
     }
 
     fn selects(&self, catalog: &Catalog, directory: &Directory, session: &Session) -> bool {
@@ -107,17 +130,6 @@ impl Context {
                 ));
             }
         };
-        if !request.dry_run {
-            let [id, key, tenant, subject] = fields;
-            tracing::info!(
-                actor = caller.actor,
-                id,
-                key,
-                tenant,
-                subject,
-                "an operator ends sessions and calls"
-            );
-        }
         let regions = self.cluster.regions();
         let has_sessions = !matches!(selector, Selector::Call(_));
         let in_regions = regions
@@ -141,6 +153,10 @@ impl Context {
                 "this is not the id of a session, and no call in flight has it",
             ));
         }
+        if !request.dry_run {
+            let (what, target) = selector.describe();
+            self.record(format!("end {what}"), &target, &caller).await;
+        }
         Ok(reply)
     }
 
@@ -158,8 +174,13 @@ impl Context {
             )));
         }
         if !dry_run {
-            tracing::info!(actor = caller.actor, session = %id, "an operator ends a session");
-            (self.end)(id).await.map_err(|fault| match fault {
+            let ended = (self.end)(id).await;
+            // Without a response, it may have ended.
+            if ended != Err(Fault::SessionNotFound) {
+                self.record(format!("end session {id}"), &id.to_string(), caller)
+                    .await;
+            }
+            ended.map_err(|fault| match fault {
                 Fault::SessionNotFound => {
                     Status::not_found(format!("session {id} has just ended for another reason"))
                 }

@@ -290,6 +290,7 @@ fn set_version(explanation: &mut pb::Explanation, catalog: &Catalog, version: Op
     let function = function.and_then(|version| catalog.function(version.function));
     if let Some(function) = function {
         explanation.function.clone_from(&function.name);
+        explanation.qualified_function = catalog.qualified_name(function.id);
     }
 }
 

@@ -29,11 +29,14 @@ impl Context {
         request: pb::SetTenantLimitRequest,
     ) -> Result<Response<pb::Tenant>, Status> {
         let id = self.tenant_named(&request.tenant)?;
-        let mut commands = vec![Command::SetLimit {
-            of: Limited::Tenant(id),
-            change: limit_change(request.change.unwrap_or_default())?,
-            actor: caller.actor.clone(),
-        }];
+        let mut commands = Vec::new();
+        if request.change.is_some() || request.user_change.is_none() {
+            commands.push(Command::SetLimit {
+                of: Limited::Tenant(id),
+                change: limit_change(request.change.unwrap_or_default())?,
+                actor: caller.actor.clone(),
+            });
+        }
         if let Some(change) = request.user_change {
             commands.push(Command::SetUserLimit {
                 tenant: id,

@@ -202,14 +202,21 @@ fn function(catalog: &Catalog, key: Option<&Key>, text: &str) -> Result<Function
     let (own, others): (Vec<_>, Vec<_>) = named
         .filter(|one| may_call(one.id))
         .partition(|one| client.is_some_and(|(tenant, _)| tenant == one.tenant));
-    let found = if own.is_empty() { others } else { own };
+    let mut found = if own.is_empty() { others } else { own };
+    if found.is_empty() {
+        found.extend(
+            catalog
+                .functions()
+                .filter(|one| catalog.has_qualified_name(one, text) && may_call(one.id)),
+        );
+    }
     match found[..] {
         [only] => Ok(only.id),
         [] => Err(Status::not_found(format!(
             "there is no function {text:?} that this key may call: see `pontoon function list`"
         ))),
         _ => Err(Status::invalid_argument(format!(
-            "several functions have the name {text:?}: give the id of one"
+            "several functions have the name {text:?}: give TENANT/NAME, or the id of one"
         ))),
     }
 }

@@ -134,7 +134,7 @@ impl Context {
                 return None;
             };
             names.retain(|name| catalog.region_by_name(name).is_some());
-            let function = &catalog.function(version.function)?.name;
+            let function = catalog.qualified_name(version.function);
             names.contains(&region.name).then(|| {
                 format!(
                     "a version of function {function} loses region {}: if you rebuild it, run `pontoon version set {} --regions {}`",

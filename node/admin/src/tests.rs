@@ -290,6 +290,7 @@ async fn a_dry_run_changes_nothing_and_the_real_run_does() {
         let request = pb::RevokeKeyRequest {
             keep_last_admin: false,
             keep_calls: false,
+            sha256: String::new(),
             id: id.clone(),
             dry_run,
         };

@@ -3,7 +3,7 @@
 use super::{Context, view};
 use futures::FutureExt as _;
 use pontoon_health::{
-    DAY, USAGE_DAYS_KEPT as DAYS_KEPT, USAGE_ROWS_MAX as ROWS_MAX, UsageTable as Table,
+    DAY, USAGE_DAYS_KEPT as DAYS_KEPT, USAGE_OTHER, USAGE_ROWS_MAX as ROWS_MAX, UsageTable as Table,
 };
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
@@ -68,7 +68,7 @@ impl Context {
                 .into_iter()
                 .map(|row| {
                     let user = TenantId::from_slice(&row.tenant)
-                        .filter(|_| query.by_user)
+                        .filter(|_| query.by_user && row.subject != USAGE_OTHER)
                         .map(|tenant| (tenant, Arc::from(row.subject.as_str())));
                     let limit = user.as_ref().and_then(|(tenant, subject)| {
                         catalog.limit_of_user(*tenant, subject).tokens
@@ -98,6 +98,9 @@ fn with_names(catalog: &Catalog, query: &UsageRequest, row: UsageRow) -> pb::Usa
             .filter(|_| !query.by_user)
             .map_or(row.subject, |key| key.subject.clone()),
         key_id: view::id_text(&row.key),
+        qualified_function: function
+            .map(|function| catalog.qualified_name(function.id))
+            .unwrap_or_default(),
         function: function.map_or_else(
             || view::id_text(&row.function),
             |function| function.name.clone(),

@@ -9,12 +9,13 @@ use super::write::atomic;
 use pontoon_net::random;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{FunctionId, VersionId};
+use pontoon_raft::catalog::command::Function;
 use pontoon_raft::catalog::command::{Command, Version};
 use pontoon_raft::catalog::{Catalog, Claim, SpecError, VersionChange, VersionSpec};
 use tonic::{Response, Status};
 
 impl Context {
-    /// The version with this id, FUNCTION/NAME or name. `field` is the request's field, for errors.
+    /// The version with this id, name, FUNCTION/NAME or TENANT/FUNCTION/NAME. `field` is the request's field, for errors.
     pub(super) fn version_named(&self, field: &str, text: &str) -> Result<VersionId, Status> {
         if text.is_empty() || text.parse::<VersionId>().is_ok() {
             return parse(field, text);
@@ -23,24 +24,29 @@ impl Context {
         let (function, name) = text
             .rsplit_once('/')
             .map_or((None, text), |(function, name)| (Some(function), name));
-        let is_of_function = |version: &Version| {
-            function.is_none_or(|function| {
-                function.parse() == Ok(version.function)
-                    || catalog
+        let find = |is_meant: &dyn Fn(&Function, &str) -> bool| {
+            let is_of_function = |version: &Version| {
+                function.is_none_or(|text| {
+                    catalog
                         .function(version.function)
-                        .is_some_and(|one| one.name == function)
-            })
+                        .is_some_and(|one| is_meant(one, text))
+                })
+            };
+            Vec::from_iter(catalog.versions().filter(|version| {
+                catalog.version_name(version.id) == Some(name) && is_of_function(version)
+            }))
         };
-        let mut found = catalog.versions().filter(|version| {
-            catalog.version_name(version.id) == Some(name) && is_of_function(version)
-        });
-        match (found.next(), found.next()) {
-            (Some(only), None) => Ok(only.id),
-            (None, _) => Err(Status::invalid_argument(format!(
+        let mut found = find(&|one, text| one.name == text || text.parse() == Ok(one.id));
+        if found.is_empty() {
+            found = find(&|one, text| catalog.has_qualified_name(one, text));
+        }
+        match found[..] {
+            [only] => Ok(only.id),
+            [] => Err(Status::invalid_argument(format!(
                 "{field} is not a UUID, and no version has that name: see `pontoon version list`"
             ))),
             _ => Err(Status::invalid_argument(format!(
-                "several versions are named {text:?}: give FUNCTION/NAME, or the id from `pontoon version list`"
+                "several versions are named {text:?}: give FUNCTION/NAME or TENANT/FUNCTION/NAME, or the id from `pontoon version list`"
             ))),
         }
     }
@@ -239,13 +245,22 @@ fn spec_error(catalog: &Catalog, error: SpecError) -> Status {
 /// The function with this id or name, if there is one.
 fn function_named(catalog: &Catalog, text: &str) -> Result<Option<FunctionId>, Status> {
     let id = text.parse().ok();
-    let mut found = catalog
-        .functions()
-        .filter(|one| one.name == text || Some(one.id) == id);
-    match (found.next(), found.next()) {
-        (only, None) => Ok(only.map(|function| function.id)),
+    let mut found = Vec::from_iter(
+        catalog
+            .functions()
+            .filter(|one| one.name == text || Some(one.id) == id),
+    );
+    if found.is_empty() {
+        found.extend(
+            catalog
+                .functions()
+                .filter(|one| catalog.has_qualified_name(one, text)),
+        );
+    }
+    match found[..] {
+        [] | [_] => Ok(found.first().map(|function| function.id)),
         _ => Err(Status::invalid_argument(format!(
-            "several tenants have a function named {text:?}: give its id from `pontoon function list`"
+            "several tenants have a function named {text:?}: give TENANT/NAME, or its id from `pontoon function list`"
         ))),
     }
 }

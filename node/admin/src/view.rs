@@ -161,6 +161,11 @@ pub(super) fn function(catalog: &Catalog, function: &Function) -> pb::Function {
         id: function.id.to_string(),
         tenant_id: function.tenant.to_string(),
         name: function.name.clone(),
+        qualified_name: catalog.qualified_name(function.id),
+        tenant: catalog
+            .tenant(function.tenant)
+            .map(|tenant| tenant.name.clone())
+            .unwrap_or_default(),
         weights: weights.collect(),
         aliases: catalog.aliases(function.id).to_vec(),
         shared_with: catalog
@@ -205,6 +210,7 @@ pub(super) fn version(
             .flat_map(|models| models.remembered())
             .map(|model| model.id.clone())
             .collect(),
+        qualified_function: catalog.qualified_name(version.function),
         function: catalog
             .function(version.function)
             .map(|function| function.name.clone())
@@ -262,6 +268,7 @@ pub(super) fn worker(
         host: host.name,
         source_address: host.address,
         sidecar_version: host.build,
+        qualified_function: catalog.qualified_name(worker.function),
         function: catalog
             .function(worker.function)
             .map(|function| function.name.clone())

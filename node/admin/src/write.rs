@@ -2,6 +2,7 @@
 //! requests that create tenants, functions and keys, and revoke keys.
 
 use super::access::Caller;
+use pontoon_raft::catalog::KeyHash;
 
 use super::read::{parse, parse_or_none};
 use super::{Context, GROUP_WAIT, view};
@@ -116,7 +117,22 @@ impl Context {
         caller: Caller,
         request: pb::RevokeKeyRequest,
     ) -> Result<Response<pb::Key>, Status> {
-        let id: KeyId = parse("id", &request.id)?;
+        let id: KeyId = match (request.id.is_empty(), request.sha256.is_empty()) {
+            (_, true) => parse("id", &request.id)?,
+            (true, false) => {
+                let KeyHash(hash) = request
+                    .sha256
+                    .try_into()
+                    .map_err(Status::invalid_argument)?;
+                let known = self.catalog().key_by_hash(&hash).map(|key| key.id);
+                known.ok_or_else(|| {
+                    Status::not_found("no key of this cluster has that secret: check the context")
+                })?
+            }
+            (false, false) => {
+                return Err(Status::invalid_argument("give only one of id and sha256"));
+            }
+        };
         if request.keep_last_admin && caller.actor != super::access::BOOTSTRAP {
             let now = pontoon_net::clock::unix_seconds();
             let catalog = self.catalog();
@@ -134,7 +150,7 @@ impl Context {
         if !request.dry_run {
             let abort_at = (!request.keep_calls).then(clock::unix_ms);
             let command = atomic(self.catalog().revocation(id, abort_at, &caller.actor));
-            written = self.write(&caller, command, &request.id).await?;
+            written = self.write(&caller, command, &id.to_string()).await?;
         }
         let catalog = self.catalog();
         let key = catalog.key(id).ok_or_else(|| unknown("key", &request.id))?;

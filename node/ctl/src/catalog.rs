@@ -253,7 +253,7 @@ pub enum KeyVerb {
     ///
     /// A client key's sessions stay; `pontoon session end --key` ends them.
     Revoke {
-        /// Id or subject of the key, not its secret.
+        /// Id, subject or secret of the key, or a worker token. `-` reads it from standard input.
         id: String,
         /// Revoke it even if it is the last admin key.
         #[arg(long)]

@@ -5,10 +5,12 @@
 
 use super::client::Client;
 use super::exit::{Code, CommandError};
+use super::names::has_qualified_name;
 use super::names::is_same_id;
 use super::nouns::ApiArgs;
 use super::pages;
 use super::reply::into_reply;
+use pontoon_net::text::shell_word;
 use pontoon_proto::admin as pb;
 use pontoon_schema::derived_id;
 use tonic::{Response, Status};
@@ -59,6 +61,23 @@ pub(super) async fn function(
         }
         if let Some(function) = named.pop() {
             return Ok(function);
+        }
+        if name.contains('/') {
+            let all = into_reply(
+                api,
+                pages::functions(client, pb::ListFunctionsRequest::default()).await,
+            )?;
+            // A new function of this name would take over the commands that mean that one.
+            if let Some(other) = all.iter().find(|one| has_qualified_name(one, name)) {
+                if other.tenant_id.eq_ignore_ascii_case(tenant_id) {
+                    return Ok(other.clone());
+                }
+                let text = format!(
+                    "{name:?} is a function of another tenant: add --tenant {}",
+                    shell_word(&other.tenant)
+                );
+                return Err(CommandError::new(Code::Usage, text));
+            }
         }
         let request = pb::CreateFunctionRequest {
             tenant_id: tenant_id.to_owned(),

@@ -33,6 +33,7 @@ fn text(output: Output, explanation: &pb::Explanation) -> String {
         "worker_id": explanation.worker_id,
         "slot": explanation.slot,
         "function": explanation.function,
+        "qualified_function": explanation.qualified_function,
         "version_id": explanation.version_id,
         "tenant": explanation.tenant,
         "subject": explanation.subject,

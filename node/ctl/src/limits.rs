@@ -43,7 +43,7 @@ pub(super) async fn tenant(
     };
     let tenant = into_reply(&api, client.set_tenant_limit(request).await)?;
     note_dry_run(dry_run, "change the limits of this tenant");
-    // An older node ignores the field.
+    // With other flags, an older node ignores the field.
     if !dry_run
         && tenant.user_limits.is_empty()
         && user_change
@@ -64,10 +64,17 @@ fn describe(output: Output, tenant: &pb::Tenant) -> String {
         return text;
     }
     let rows = tenant.user_limits.iter().map(|one| {
-let (subject, unset) = if one.subject.is_empty() { ("(each user)", "none") } else { (one.subject.as_str(), "inherit") };
-let cell = |limit: Option<u64>, per: Per| limit.map_or_else(|| unset.to_owned(), |limit| per.show(limit));
-json!({"subject": subject, "user_rate": cell(one.rate_per_minute, Per::Minute), "user_tokens": cell(one.tokens_per_day, Per::Day)})
-});
+        let (subject, unset) = match one.subject.as_str() {
+            "" => ("(each user)", "none"),
+            subject => (subject, "inherit"),
+        };
+        let cell = |limit: Option<u64>, per: Per| {
+            limit.map_or_else(|| unset.to_owned(), |limit| per.show(limit))
+        };
+        let rate = cell(one.rate_per_minute, Per::Minute);
+        let tokens = cell(one.tokens_per_day, Per::Day);
+        json!({"subject": subject, "user_rate": rate, "user_tokens": tokens})
+    });
     format!(
         "{text}\n{}",
         list(

@@ -236,6 +236,11 @@ pub async fn node(verb: NodeVerb) -> CommandResult {
             let node = into_reply(&api, client.remove_node(request).await)?;
             unchanged.inspect(|text| note(text));
             note_dry_run(dry_run, &what);
+            if !dry_run {
+                note(
+                    "its server still holds the cluster's secrets, such as the CA's key and the join token: wipe its disks before you give it up. If you can't, replace the secrets: see docs/guides/adding-nodes.md#give-up-a-server",
+                );
+            }
             for outlook in &node.outlook {
                 note(&format!(
                     "{}: the number of node failures that it tolerates changes from {} to {}",

@@ -2,11 +2,20 @@
 
 use super::client::Client;
 use super::exit::{Code, CommandError};
+use super::file_io;
 use super::nouns::ApiArgs;
 use super::pages;
 use super::reply::{into_reply, not_found};
+use super::table::printable;
+use pontoon_net::worker_token::WorkerToken;
 use pontoon_proto::admin as pb;
+use pontoon_proto::key;
+use std::collections::BTreeSet;
+use std::path::Path;
 use uuid::Uuid;
+
+/// The maximum size of a worker token on standard input, in bytes.
+const SECRET_MAX: usize = 1 << 20;
 
 /// The id of a tenant, from its id or name. An empty text stays empty.
 pub(super) async fn tenant(
@@ -86,6 +95,41 @@ pub(super) async fn key(
     }
 }
 
+/// The id of the key to revoke, also from its secret or a worker token. `-` stands for standard input. Only the secret's hash is sent.
+pub(super) async fn revoked_key(
+    api: &ApiArgs,
+    client: &mut Client,
+    mut text: String,
+) -> Result<String, CommandError> {
+    let usage = |text: String| CommandError::new(Code::Usage, text);
+    if text == "-" {
+        text = file_io::read_text(Path::new("-"), SECRET_MAX, "give only the secret")
+            .map_err(|error| usage(format!("cannot read the secret: {error}")))?;
+    }
+    let mut secret = pontoon_net::text::secret(&text).to_owned();
+    if WorkerToken::has_prefix(&secret) {
+        secret = WorkerToken::parse(&secret)
+            .map_err(|why| usage(format!("the worker token is unusable: {why}")))?
+            .key;
+    } else if secret.starts_with(key::TOKEN_PREFIX) {
+        return Err(usage(
+            "a session token can't be revoked by itself: revoke the key that has minted it"
+                .to_owned(),
+        ));
+    } else if !secret.contains(key::PREFIX) {
+        return key(api, client, secret).await;
+    }
+    key::check(&secret).map_err(|_| {
+        usage("the secret is incomplete or mistyped: give all of it, and nothing else".to_owned())
+    })?;
+    let request = pb::RevokeKeyRequest {
+        sha256: hex::encode(key::hash(&secret)),
+        dry_run: true,
+        ..Default::default()
+    };
+    Ok(into_reply(api, client.revoke_key(request).await)?.id)
+}
+
 /// The id of a function, from its id or its name, which must be unambiguous. An empty text stays empty.
 pub(super) async fn function(
     api: &ApiArgs,
@@ -113,11 +157,40 @@ pub(super) async fn function_of(
     if all.iter().any(|one| is_own(one) && one.name == text) {
         all.retain(|one| is_own(one) || is_same_id(&one.id, &text));
     }
-    resolve(
-        "function",
-        &text,
-        all.into_iter().map(|one| (one.name, one.id)).collect(),
-    )
+    let has_name = all.iter().any(|one| one.name == text);
+    let entry = |one: &pb::Function| {
+        let name = if has_name && one.name == text || !has_name && has_qualified_name(one, &text) {
+            &text
+        } else {
+            qualified(&one.qualified_name, &one.name)
+        };
+        (name.to_owned(), one.id.clone())
+    };
+    // The plain name takes precedence.
+    all.retain(|one| !has_name || one.name == text || is_same_id(&one.id, &text));
+    let names = BTreeSet::from_iter(all.iter().map(|one| one.qualified_name.as_str()));
+    if has_name && names.len() > 1 && Uuid::try_parse(&text).is_err() {
+        let text = format!(
+            "several functions have the name {text:?}; give one of these: {}",
+            printable(&Vec::from_iter(names).join(", "))
+        );
+        return Err(CommandError::new(Code::Usage, text));
+    }
+    resolve("function", &text, all.iter().map(entry).collect())
+}
+
+/// Whether a text is a function's `TENANT/NAME`.
+pub(super) fn has_qualified_name(function: &pb::Function, text: &str) -> bool {
+    text == format!("{}/{}", function.tenant, function.name)
+}
+
+/// The name to print for a function. A node of 0.8.0 sends only the plain one.
+pub(super) fn qualified<'a>(qualified: &'a str, name: &'a str) -> &'a str {
+    if qualified.is_empty() {
+        name
+    } else {
+        qualified
+    }
 }
 
 /// Whether a text is this id, in any form of a UUID.

@@ -3,6 +3,7 @@
 use super::client::{self, Client};
 use super::ensure;
 use super::exit::{Code, CommandError};
+use super::names::qualified;
 use super::nouns::{Output, Publish};
 use super::pages;
 use super::reply::{CommandResult, into_reply, note};
@@ -120,7 +121,7 @@ async fn version(
     let differs = |version: &pb::Version| policy.differs_from(version.policy.as_ref()?);
     let difference = versions.iter().find_map(differs);
     versions.retain(|version| differs(version).is_none());
-    let name = shell_word(&function.name);
+    let name = shell_word(qualified(&function.qualified_name, &function.name));
     let problem = match (<[pb::Version; 1]>::try_from(versions), difference) {
         (Ok([only]), _) => return Ok(only),
         (Err(several), _) if !several.is_empty() => {
@@ -204,7 +205,7 @@ fn instructions(published: &Published, ca_file: Option<&Path>, attach: Option<St
     } = published;
     let mut text = format!(
         "# Function {} is published, with version {}.\n",
-        printable(&function.name),
+        printable(qualified(&function.qualified_name, &function.name)),
         version.id
     );
     if let Some(attach) = attach {

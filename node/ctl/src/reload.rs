@@ -104,10 +104,14 @@ fn unusable(path: &Path, error: &io::Error, code: Code, cure: &str) -> CommandEr
 
 /// Sends SIGHUP to a node that has no socket for a reload. The error says why if there is no such node either.
 async fn reload_certificates(config: &Path, data_dir: &Path) -> Result<Reply, CommandError> {
-    let admin = connect_unix(&data_dir.join(ADMIN_SOCKET)).await.map_err(|_| {
-let text = format!("no node runs with the data_dir of {}: start it, or restart it if that setting has changed", config.display());
-CommandError::new(Code::Unreachable, text)
-})?;
+    let Ok(admin) = connect_unix(&data_dir.join(ADMIN_SOCKET)).await else {
+        let cure = "start it, or restart it if that setting has changed";
+        let text = format!(
+            "no node runs with the data_dir of {}: {cure}",
+            config.display()
+        );
+        return Err(CommandError::new(Code::Unreachable, text));
+    };
     // The directory's owner could link the socket to another user's process.
     let owner = data_dir.metadata().map(|directory| directory.uid()).ok();
     let peer = admin

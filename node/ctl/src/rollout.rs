@@ -68,6 +68,7 @@ fn find<'a>(versions: &'a [pb::Version], text: &str) -> Result<&'a pb::Version, 
     let is_meant = |one: &&pb::Version| {
         one.name == text
             || format!("{}/{}", one.function, one.name) == text
+            || format!("{}/{}", one.qualified_function, one.name) == text
             || names::is_same_id(&one.id, text)
     };
     let found = versions.iter().find(is_meant);

@@ -2,6 +2,7 @@
 
 use super::client;
 use super::health;
+use super::names;
 use super::nouns::{ApiArgs, Output};
 use super::reply::{CommandResult, into_reply};
 use super::table::{json, list, printable, wrap};
@@ -86,7 +87,7 @@ fn services(status: &pb::StatusReply, room: Option<usize>) -> String {
     }
     let shown = &status.services[..status.services.len().min(room.unwrap_or(usize::MAX))];
     let has_models = shown.iter().any(|one| !one.model.is_empty());
-    let has_tenants = shown.iter().any(|one| one.tenant != shown[0].tenant);
+
     let columns = [
         "model",
         "function",
@@ -97,11 +98,7 @@ fn services(status: &pb::StatusReply, room: Option<usize>) -> String {
     ];
     let table = |name_max: usize, machines_max: usize| {
         let rows = shown.iter().map(|one| {
-            let function = if has_tenants {
-                format!("{}/{}", one.tenant, one.function)
-            } else {
-                one.function.clone()
-            };
+            let function = names::qualified(&one.qualified_function, &one.function);
             let mut machines = Vec::from_iter(
                 one.machines
                     .iter()
@@ -114,7 +111,7 @@ fn services(status: &pb::StatusReply, room: Option<usize>) -> String {
             }
             json!({
                 "model": shorten(&one.model, name_max),
-                "function": shorten(&function, name_max),
+                "function": shorten(function, name_max),
                 "state": one.state,
                 "slots_in_use": format!("{} of {}", one.slots_used, one.slots),
                 "waiting": one.waiting,

@@ -93,9 +93,15 @@ fn time_unit(column: &str) -> Option<(&str, u64)> {
 }
 
 fn cell(record: &Value, column: &str) -> String {
-    let found = column
-        .split('.')
-        .try_fold(record, |value, field| value.get(field));
+    // With several tenants, a function's name has its tenant's.
+    let qualified = record
+        .get(format!("qualified_{column}"))
+        .filter(|name| *name != "");
+    let found = qualified.or_else(|| {
+        column
+            .split('.')
+            .try_fold(record, |value, field| value.get(field))
+    });
     match found {
         Some(Value::String(text)) if !text.is_empty() => printable(text),
         Some(Value::Array(items)) if !items.is_empty() => items
@@ -116,18 +122,9 @@ fn cell(record: &Value, column: &str) -> String {
     }
 }
 
-/// Replaces control characters, and those that reorder text or are invisible. Names are untrusted, and must neither control the
-/// terminal nor look like another name. The joiners U+200C and U+200D stay, because scripts and emoji need them.
+/// An untrusted text, as a terminal may show it.
 pub(super) fn printable(text: &str) -> String {
-    let is_hidden = |c: char| {
-        c.is_control()
-            || matches!(
-                c,
-                '\u{ad}' | '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{feff}'
-            )
-            || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}')
-    };
-    text.replace(is_hidden, "\u{fffd}")
+    pontoon_proto::connect::printable_name(text, usize::MAX)
 }
 
 /// Breaks a text that begins at column `indent` into lines that end at `width`, and indents the later ones.

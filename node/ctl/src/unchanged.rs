@@ -80,7 +80,8 @@ pub(super) async fn unshare(client: &mut Client, request: &pb::SetShareRequest) 
     }
     let why = format!(
         "function {} is not shared with {}",
-        function.name, request.tenant
+        super::names::qualified(&function.qualified_name, &function.name),
+        request.tenant
     );
     note(
         &why,

@@ -67,6 +67,7 @@ pub(super) async fn run(args: UsageArgs) -> CommandResult {
             "user": row.user,
             "key": row.key_id,
             "function": row.function,
+            "qualified_function": row.qualified_function,
             "model": row.model,
             "calls": row.calls,
             "failures": row.failures,
@@ -75,8 +76,8 @@ pub(super) async fn run(args: UsageArgs) -> CommandResult {
             "cached": row.cached_tokens,
             "output": row.output_tokens,
             "without_tokens": row.calls_without_tokens,
-"estimated": row.estimated_tokens,
-"budget_today": (row.budget_tokens > 0).then(|| format!("{}% of {}", row.budget_tokens_used.saturating_mul(100) / row.budget_tokens, Per::Day.show(row.budget_tokens))),
+            "estimated": row.estimated_tokens,
+            "budget_today": budget(row),
         })
     });
     note(&format!(
@@ -84,4 +85,17 @@ pub(super) async fn run(args: UsageArgs) -> CommandResult {
         clock::utc(reply.since_unix)
     ));
     Ok(list(api.output, &Vec::from_iter(rows), &columns))
+}
+
+/// How much of a user's budget is used, if there is one.
+fn budget(row: &pb::Usage) -> Option<String> {
+    let percent = row
+        .budget_tokens_used
+        .saturating_mul(100)
+        .checked_div(row.budget_tokens)?;
+    Some(format!(
+        "{} of {} ({percent}%)",
+        row.budget_tokens_used,
+        Per::Day.show(row.budget_tokens)
+    ))
 }

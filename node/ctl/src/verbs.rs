@@ -270,11 +270,22 @@ async fn key(verb: KeyVerb) -> CommandResult {
                 }),
                 one_session,
                 may_mint,
-                user_header: user_header.unwrap_or_default(),
+                user_header: user_header.clone().unwrap_or_default(),
                 allow,
                 no_manage,
             };
             let reply = into_reply(&api, client.create_key(request).await)?;
+            if let Some(key) = reply
+                .key
+                .as_ref()
+                .filter(|key| user_header.is_some() && key.user_header.is_empty())
+            {
+                let text = format!(
+                    "--user-header needs nodes of 0.9.0 or later: upgrade the cluster, and revoke the new key {}, which lacks it",
+                    key.id
+                );
+                return Err(CommandError::new(Code::Other, text));
+            }
             note("save the secret: it can't be shown again");
             Ok(match api.output {
                 Output::Json => json(&reply),
@@ -309,7 +320,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
             api,
         } => {
             let mut client = client::connect_for_write(&api).await?;
-            let id = names::key(&api, &mut client, id).await?;
+            let id = names::revoked_key(&api, &mut client, id).await?;
             let unchanged = unchanged::revoke(&mut client, &id, keep_calls).await;
             // The key may be this command's own, which can't ask afterwards.
             let aborts = !keep_calls
@@ -319,6 +330,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
                 dry_run,
                 keep_last_admin: !force,
                 keep_calls,
+                ..Default::default()
             };
             let key = into_reply(&api, client.revoke_key(request).await)?;
             unchanged.inspect(|text| note(text));

@@ -35,7 +35,20 @@ pub(super) async fn run(options: TokenArgs) -> CommandResult {
         pages::functions(client, pb::ListFunctionsRequest::default()).await,
     )?;
     // A function's name may have a slash too.
-    let is_function = functions.iter().any(|one| one.name == options.function);
+    let mut is_function = functions.iter().any(|one| one.name == options.function);
+    if !is_function
+        && functions
+            .iter()
+            .any(|one| names::has_qualified_name(one, &options.function))
+    {
+        let versions = into_reply(
+            api,
+            pages::versions(client, pb::ListVersionsRequest::default()).await,
+        )?;
+        is_function = !versions
+            .iter()
+            .any(|one| format!("{}/{}", one.function, one.name) == options.function);
+    }
     let (name, wanted) = match options.function.rsplit_once('/') {
         Some((name, version)) if !is_function && options.version.is_none() => (name, Some(version)),
         _ => (&*options.function, options.version.as_deref()),
@@ -56,7 +69,7 @@ pub(super) async fn run(options: TokenArgs) -> CommandResult {
         None => version.state == "active",
     });
     let [version] = &versions[..] else {
-        let name = shell_word(&function.name);
+        let name = shell_word(names::qualified(&function.qualified_name, &function.name));
         let text = format!(
             "{} versions of {name} match: give --version with one from `pontoon version list --function {name}`",
             versions.len()
@@ -216,6 +229,7 @@ impl PublicEndpoints {
         if !self.has_other_regions {
             return String::new();
         }
+        let function = names::qualified(&version.qualified_function, function);
         let own = if version.name.is_empty() {
             &version.id
         } else {

@@ -652,6 +652,9 @@ pub struct Worker {
     /// Only in the response to DrainWorker: the users of its sessions and stateless calls, at most 20, as in `Node`.
     #[prost(string, repeated, tag = "19")]
     pub users: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Its function as operators see it: TENANT/NAME if the cluster has several tenants.
+    #[prost(string, tag = "20")]
+    pub qualified_function: ::prost::alloc::string::String,
 }
 /// Selects the worker to drain or undrain.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -886,6 +889,9 @@ pub struct Explanation {
     /// As in `Session`.
     #[prost(string, tag = "16")]
     pub key_id: ::prost::alloc::string::String,
+    /// Its function as operators see it: TENANT/NAME if the cluster has several tenants.
+    #[prost(string, tag = "17")]
+    pub qualified_function: ::prost::alloc::string::String,
 }
 /// One event in the history of a session.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1388,6 +1394,9 @@ pub struct RevokeKeyRequest {
     /// Let the key's calls in flight finish, and its workers keep their sessions. Below format 13, they always do.
     #[prost(bool, tag = "4")]
     pub keep_calls: bool,
+    /// Instead of `id`: the SHA-256 of the key's secret, in hexadecimal digits.
+    #[prost(string, tag = "5")]
+    pub sha256: ::prost::alloc::string::String,
 }
 /// Describes a new browser link.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1480,6 +1489,12 @@ pub struct Function {
     /// Additional names that calls can use.
     #[prost(string, repeated, tag = "6")]
     pub aliases: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Its name as operators see it: TENANT/NAME if the cluster has several tenants.
+    #[prost(string, tag = "7")]
+    pub qualified_name: ::prost::alloc::string::String,
+    /// The name of its tenant.
+    #[prost(string, tag = "8")]
+    pub tenant: ::prost::alloc::string::String,
 }
 /// Adds or removes one alias of a function.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1693,6 +1708,9 @@ pub struct Version {
     /// The models that only departed workers have listed. Their calls wait for a worker.
     #[prost(string, repeated, tag = "13")]
     pub remembered_models: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Its function as operators see it: TENANT/NAME if the cluster has several tenants.
+    #[prost(string, tag = "14")]
+    pub qualified_function: ::prost::alloc::string::String,
 }
 /// Changes the settings of a version. Unset fields keep their values. VersionPolicy has the details.
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
@@ -2101,6 +2119,9 @@ pub struct Service {
     /// Calls that wait for a slot.
     #[prost(uint64, tag = "10")]
     pub waiting: u64,
+    /// Its function as operators see it: TENANT/NAME if the cluster has several tenants.
+    #[prost(string, tag = "11")]
+    pub qualified_function: ::prost::alloc::string::String,
 }
 /// The request of `GetUsage`.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2173,6 +2194,9 @@ pub struct Usage {
     /// By user: the part of it that is used today, whatever the period. If users share a subject, it is that of the highest.
     #[prost(uint64, tag = "15")]
     pub budget_tokens_used: u64,
+    /// Its function as operators see it: TENANT/NAME if the cluster has several tenants.
+    #[prost(string, tag = "16")]
+    pub qualified_function: ::prost::alloc::string::String,
 }
 pub mod admin_client {
     use crate::grpc::{self, Answer, Caller};

@@ -32,7 +32,9 @@ pub(super) async fn gather(admin: &crate::Context) -> Vec<FailedCall> {
         FailedCall {
             ago_ms: call.ago_ms,
             user: call.user,
-            function: function.map(|one| one.name.clone()).unwrap_or_default(),
+            function: function
+                .map(|one| catalog.qualified_name(one.id))
+                .unwrap_or_default(),
             model: call.model,
             name: call.worker,
             host: call.host,

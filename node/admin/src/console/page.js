@@ -215,7 +215,7 @@ function showFunctions() {
   const points = only ? graphs.functions[only.id] ?? graphs.total.map(() => [0, 0, null, null]) : graphs.total;
   for (const figure of $("graphs").children) graph(figure, points, graphs.from_unix_ms);
   const missing = graphs.missing.length ? ` Calls at ${graphs.missing.join(", ")} are missing: no response.` : "";
-  $("graphs-scope").replaceChildren(`Last hour, ${only ? only.name : "all functions"}, all nodes.`, make("span", "warn", missing));
+  $("graphs-scope").replaceChildren(`Last hour, ${only ? only.qualified_name : "all functions"}, all nodes.`, make("span", "warn", missing));
 }
 
 /** Opens a section when it begins to need attention, and closes it afterwards. In between, the viewer decides. */
@@ -236,9 +236,8 @@ function showServices({ services, url, certificate_expires_unix: expiry, unix_ms
   const address = $("address");
   if (address.textContent !== `${url} ${certificate}`) address.replaceChildren(make("code", "", url), " ", make("span", "soft", certificate));
   title("services", "Models and functions", amount(services));
-  const hasTenants = severalTenants(services.rows);
   fill("services", services.rows.map((row) => [
-    qualified(row.model || row.function, [hasTenants && row.tenant, row.model && row.function].filter(Boolean).join("/")),
+    qualified(row.model || row.qualified_function, row.model && row.qualified_function),
     [row.state, , FUNCTION_STATES[row.state]],
     slots(row),
     [count(row.waiting), , row.waiting ? "warn" : "soft"],
@@ -403,7 +402,7 @@ async function explain(request) {
       Region: told.region,
       Worker: [told.worker, told.worker_id].filter(Boolean).join(", "),
       Slot: told.slot ?? "",
-      Function: told.function,
+      Function: told.qualified_function,
       Tenant: told.tenant,
     };
     for (const [name, value] of Object.entries(facts)) {

@@ -106,7 +106,7 @@ async fn departed(admin: &crate::Context) -> Vec<Departed> {
             .then(|| Departed {
                 id,
                 function: function
-                    .map(|function| function.name.clone())
+                    .map(|function| catalog.qualified_name(function.id))
                     .unwrap_or_default(),
                 reason: reason(&one),
                 ago_ms: one.ago_ms,
@@ -133,7 +133,7 @@ fn reason(closed: &Closed) -> String {
 
 /// The name of the tenant, function, version or key with this id.
 fn name(catalog: &Catalog, id: Uuid) -> Option<String> {
-    let function = |id| Some(catalog.function(id)?.name.clone());
+    let function = |id| Some(catalog.qualified_name(catalog.function(id)?.id));
     let version = || {
         let of = function(catalog.version(VersionId(id))?.function)?;
         let own = catalog

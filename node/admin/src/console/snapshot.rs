@@ -47,6 +47,7 @@ struct PageHeadline {
 struct FunctionRow {
     id: FunctionId,
     name: String,
+    qualified_name: String,
     tenant: String,
     /// `down`, `failing`, `busy`, `serving` or `no worker`.
     state: &'static str,
@@ -221,7 +222,7 @@ impl ClusterSnapshot {
         let search = search.trim().to_lowercase();
         let fits = |row: &&FunctionRow| {
             id == Some(row.id)
-                || [&*row.name, &row.tenant, row.state]
+                || [&*format!("{}/{}", row.tenant, row.name), row.state]
                     .iter()
                     .any(|text| text.to_lowercase().contains(&search))
         };
@@ -285,7 +286,7 @@ impl ClusterSnapshot {
         let fits = |worker: &&pb::Worker| {
             worker.id.starts_with(&search)
                 || worker.function_id == search
-                || [&worker.name, &worker.function]
+                || [&worker.name, &worker.qualified_function]
                     .iter()
                     .any(|name| name.to_lowercase().contains(&search))
         };
@@ -347,6 +348,7 @@ fn functions(
             FunctionRow {
                 id: function.id,
                 name: function.name.clone(),
+                qualified_name: catalog.qualified_name(function.id),
                 tenant,
                 state: rank.name(),
                 status,
@@ -394,8 +396,9 @@ fn by_id<'a>(directory: &'a Directory, search: &str) -> impl Iterator<Item = &'a
 fn function_name(catalog: &Catalog, version: &str) -> String {
     let version = version.parse().ok();
     let version = version.and_then(|version: VersionId| catalog.version(version));
-    let function = version.and_then(|version| catalog.function(version.function));
-    function.map_or_else(String::new, |function| function.name.clone())
+    version
+        .map(|version| catalog.qualified_name(version.function))
+        .unwrap_or_default()
 }
 
 fn missing(admin: &crate::Context, catalog: &Catalog, seen: &ClusterView) -> Option<&'static str> {

@@ -17,6 +17,8 @@ const RESTART_WORKER: &str =
 pub(super) struct Subject<'a> {
     pub(super) function_id: FunctionId,
     pub(super) function: &'a str,
+    /// Its name in sentences.
+    pub(super) qualified: &'a str,
     /// Empty for the function's own row.
     pub(super) model: &'a str,
     /// The command that forgets the model, if it is only remembered.
@@ -32,6 +34,7 @@ impl CallFacts {
                 let subject = Subject {
                     function_id: id,
                     function: catalog.function(id).map_or("", |function| &function.name),
+                    qualified: &catalog.qualified_name(id),
                     model,
                     forget: forget_command(catalog, id, model),
                 };
@@ -51,7 +54,7 @@ impl CallFacts {
                 let host = directory
                     .sidecar_host(worker.id)
                     .map_or("", |host| &host.name);
-                let function = &catalog.function(worker.function)?.name;
+                let function = &catalog.qualified_name(catalog.function(worker.function)?.id);
                 let suspect = self.suspects.get(&worker.id).cloned();
                 Some(of_worker(worker, host, function, trouble, problem, suspect))
             }));
@@ -128,7 +131,10 @@ fn with_requests_first(suspect: Option<&Suspect>, cure: &str) -> String {
 /// The warnings of a row.
 pub(super) fn of_row(row: &Subject<'_>, status: &FunctionStatus) -> Vec<pb::Warning> {
     let Subject {
-        function, model, ..
+        function,
+        qualified,
+        model,
+        ..
     } = *row;
     let failures = &status.failures;
     let suspect = failures.suspect.as_ref().filter(|_| failures.counted() > 0);
@@ -158,7 +164,7 @@ pub(super) fn of_row(row: &Subject<'_>, status: &FunctionStatus) -> Vec<pb::Warn
             function_id: row.function_id.to_string(),
             model: row.model.to_owned(),
             what: format!(
-                "function {function} {problem}{model}: {} {wait}, {} failed in 5 min{cause}{}",
+                "function {qualified} {problem}{model}: {} {wait}, {} failed in 5 min{cause}{}",
                 status.waiting,
                 failures.counted(),
                 user_of(suspect)

@@ -40,10 +40,12 @@ impl Facts {
                     )
                 })
         };
-        let named = losses
-            .iter()
-            .filter(is_active)
-            .filter_map(|loss| Some((loss, &*catalog.function(loss.machine.function)?.name)));
+        let named = losses.iter().filter(is_active).filter_map(|loss| {
+            Some((
+                loss,
+                catalog.qualified_name(catalog.function(loss.machine.function)?.id),
+            ))
+        });
         let (recent, older): (Vec<_>, Vec<_>) =
             named.partition(|(loss, _)| *now - loss.at < WARNING_FOR);
         [finding(&recent, *now, true), finding(&older, *now, false)]
@@ -52,7 +54,7 @@ impl Facts {
 
 /// Each of the `losses` has the name of its function.
 fn finding(
-    losses: &[(&Departure, &str)],
+    losses: &[(&Departure, String)],
     now: Instant,
     affects_calls: bool,
 ) -> Option<pb::Warning> {

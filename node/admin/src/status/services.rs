@@ -31,6 +31,7 @@ impl Context {
             let service = pb::Service {
                 tenant: catalog.tenant(function.tenant)?.name.clone(),
                 function: function.name.clone(),
+                qualified_function: catalog.qualified_name(function.id),
                 function_id: id.to_string(),
                 model: model.to_owned(),
                 state: state.name().to_owned(),

@@ -92,7 +92,7 @@ impl Facts {
 
 /// One warning for each set of a tenant's functions whose workers list the same model (C-MOD-5).
 fn model_conflicts(catalog: &Catalog) -> Vec<pb::Warning> {
-    let mut claims: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+    let mut claims: BTreeMap<_, Vec<String>> = BTreeMap::new();
     let mut declared = BTreeSet::new();
     for function in catalog.functions() {
         let active = catalog
@@ -112,7 +112,10 @@ fn model_conflicts(catalog: &Catalog) -> Vec<pb::Warning> {
                 let names = claims
                     .entry((function.tenant, base_name(&model.id)))
                     .or_default();
-                names.extend(Some(&*function.name).filter(|name| names.last() != Some(name)));
+                names.extend(
+                    Some(catalog.qualified_name(function.id))
+                        .filter(|name| names.last() != Some(name)),
+                );
             }
         }
     }
@@ -126,7 +129,7 @@ fn model_conflicts(catalog: &Catalog) -> Vec<pb::Warning> {
             .into_iter()
             .map(|((tenant, model), names)| ((tenant, names), model)),
     );
-    let warn = |((_, names), model): ((_, Vec<&str>), &str)| pb::Warning {
+    let warn = |((_, names), model): ((_, Vec<String>), &str)| pb::Warning {
         what: format!(
             "the workers of the functions {} list the model {model}, so calls that name no function get 404",
             names.join(", ")

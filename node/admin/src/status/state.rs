@@ -94,6 +94,7 @@ mod tests {
     const LLM: Subject<'_> = Subject {
         function_id: pontoon_proto::id::FunctionId(uuid::Uuid::nil()),
         function: "llm",
+        qualified: "llm",
         model: "",
         forget: None,
     };

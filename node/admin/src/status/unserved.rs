@@ -60,6 +60,7 @@ fn note(catalog: &Catalog, id: FunctionId, models: &[&str]) -> Option<pb::Warnin
             .iter()
             .map(|name| if name.is_empty() { function } else { name }),
     );
+    let function = catalog.qualified_name(id);
     let what = match models {
         [""] => format!("function {function} is offered as a model, but has no ready worker"),
         [_] => format!("model {names} of function {function} is offered, but has no ready worker"),
@@ -89,13 +90,15 @@ pub(super) fn forget_command(catalog: &Catalog, id: FunctionId, model: &str) -> 
         .versions_of(id)
         .filter_map(|one| catalog.models(one.id)?.claim(model));
     claims.min().filter(|claim| *claim == Claim::Remembered)?;
-    let name = catalog.function(id)?.name.as_str();
-    let is_ambiguous = catalog
-        .functions()
-        .any(|one| one.name == name && one.id != id)
-        || catalog
-            .versions()
-            .any(|one| catalog.version_name(one.id) == Some(name));
+    let name = &*catalog.qualified_name(id);
+    let is_ambiguous = catalog.functions().any(|one| {
+        (one.name == name || catalog.has_qualified_name(one, name)) && one.id != id
+            || name
+                .rsplit_once('/')
+                .is_some_and(|(start, _)| one.name == start)
+    }) || catalog
+        .versions()
+        .any(|one| catalog.version_name(one.id) == Some(name));
     let function = if is_ambiguous {
         id.to_string()
     } else {

@@ -3,7 +3,7 @@
 //! Each node collects evidence from its own calls, and the evidence of all nodes merges into one.
 
 use super::streak::WINDOW;
-use pontoon_proto::connect::printable;
+use pontoon_proto::connect::{TEXT_MAX, printable_name};
 use pontoon_proto::id::WorkerId;
 use pontoon_proto::peer as pb;
 use std::collections::BTreeSet;
@@ -207,7 +207,7 @@ impl Attribution {
             let workers = message.workers.iter().take(WORKERS_MAX);
             Some(Run {
                 user,
-                name: printable(&message.name),
+                name: printable_name(&message.name, TEXT_MAX),
                 first: ago(message.first_ms).unwrap_or(last),
                 last,
                 workers: workers.filter_map(|id| WorkerId::from_slice(id)).collect(),

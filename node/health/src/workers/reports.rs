@@ -12,7 +12,7 @@ use super::table::Model;
 use crate::outcome::CallFailure;
 use parking_lot::Mutex;
 use pontoon_net::clock;
-use pontoon_proto::connect::printable;
+use pontoon_proto::connect::{TEXT_MAX, printable, printable_name};
 use pontoon_proto::id::{NodeId, WorkerId};
 use pontoon_proto::peer::WorkerReport;
 use pontoon_proto::worker::Stall;
@@ -215,7 +215,7 @@ impl Problem {
                 .models
                 .iter()
                 .take(MODELS_MAX)
-                .map(|name| printable(name))
+                .map(|name| printable_name(name, TEXT_MAX))
                 .collect(),
             stalled_calls: report.stalled_calls,
             stalled_in_flight: report.stalled_in_flight.unwrap_or_default(),

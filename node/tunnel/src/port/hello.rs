@@ -193,9 +193,7 @@ async fn other_incarnation(
 
 /// A sidecar's text, as operators see it.
 pub(super) fn shown(text: &str) -> String {
-    let mut text = printable(text);
-    text.truncate(NAME_MAX);
-    text
+    pontoon_proto::connect::printable_name(text, NAME_MAX)
 }
 
 /// Checks a hello against the catalog and the grant of its worker key. `node` is this node's name.

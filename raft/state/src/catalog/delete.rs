@@ -131,7 +131,7 @@ impl Catalog {
             KeyKind::Worker { .. } | KeyKind::Admin(_) => false,
         };
         ensure_unused(
-            &format!("function {}", function.name),
+            &format!("function {}", self.qualified_name(id)),
             &[
                 named("delete version", self.versions_of(id).map(|one| one.id)),
                 named("revoke key", self.valid_keys(of)),

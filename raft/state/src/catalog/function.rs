@@ -8,6 +8,28 @@ use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use std::sync::Arc;
 
 impl Catalog {
+    /// A function's name for operators: `TENANT/NAME` if the cluster has several tenants. Empty if it doesn't exist.
+    pub fn qualified_name(&self, id: FunctionId) -> String {
+        let Some(function) = self.function(id) else {
+            return String::new();
+        };
+        match self
+            .tenant(function.tenant)
+            .filter(|_| self.records.tenants.len() > 1)
+        {
+            Some(tenant) => format!("{}/{}", tenant.name, function.name),
+            None => function.name.clone(),
+        }
+    }
+
+    /// Whether a text is a function's `TENANT/NAME`. Any other meaning of that text takes precedence.
+    pub fn has_qualified_name(&self, function: &Function, text: &str) -> bool {
+        let name = self
+            .tenant(function.tenant)
+            .and_then(|tenant| text.strip_prefix(&tenant.name)?.strip_prefix('/'));
+        name == Some(&function.name)
+    }
+
     /// Distinguishes a function from a deleted one with the same id. 0 if it was created before format 8.
     pub fn function_epoch(&self, id: FunctionId) -> u64 {
         self.records.function_epochs.get(&id).copied().unwrap_or(0)

@@ -10,7 +10,7 @@ pub use table::{Departure, Machine};
 use aws_lc_rs::digest::{SHA256, digest};
 use parking_lot::Mutex;
 use pontoon_net::clock;
-use pontoon_proto::connect::printable;
+use pontoon_proto::connect::{TEXT_MAX, printable, printable_name};
 use pontoon_proto::id::{FunctionId, RegionId, VersionId, WorkerId};
 use pontoon_proto::peer as pb;
 use pontoon_raft::catalog::{ModelList, Models, base_name};
@@ -139,8 +139,8 @@ impl Losses {
             let machine = Machine {
                 function: FunctionId::from_slice(&one.function)?,
                 version: VersionId::from_slice(&one.version)?,
-                name: printable(&one.name),
-                host: printable(&one.host),
+                name: printable_name(&one.name, TEXT_MAX),
+                host: printable_name(&one.host, TEXT_MAX),
                 models: one.models.iter().take(MODELS_MAX).copied().collect(),
             };
             let departure = Departure {
