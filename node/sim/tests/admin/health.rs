@@ -58,13 +58,17 @@ fn check_function_without_workers(members: &[(&str, &str)]) {
             };
             sim.within(secs(5), &warning, is_named).await;
         };
-        for (name, flag) in [("sessions", "--private"), ("calls", "--stateless")] {
+        // With a second tenant, a function is named with its tenant.
+        for (name, shown, flag) in [
+            ("sessions", "sessions", "--private"),
+            ("calls", "calls/calls", "--stateless"),
+        ] {
             let function = Function::create(&cluster, name, &[flag, "--wait", "8s"]).await;
             let headers = function.headers(&[]);
             let call = client.http1(entry.address("client"), "GET", "/", &headers, "");
-            let (response, ()) = tokio::join!(call, await_warning(name, "1 call waits, 0 failed"));
+            let (response, ()) = tokio::join!(call, await_warning(shown, "1 call waits, 0 failed"));
             assert_eq!(response.expect("a response").status(), 504);
-            await_warning(name, "0 calls wait, 1 failed").await;
+            await_warning(shown, "0 calls wait, 1 failed").await;
         }
         sim.advance(secs(6 * 60)).await;
         other

@@ -279,8 +279,13 @@ fn every_setting_of_a_key_survives_every_path() {
             KeyKind::Admin(Role::Viewer),
             [0; 32],
         );
-        // A catalog file has no revoked keys. `backup` tests those.
-        assert_no_default_is_left(&default, std::slice::from_ref(&original), &["revoked"]);
+        // A catalog file has no revoked keys. `backup` tests those. A user header excludes
+        // `--one-session`, and `calls/budgets.rs` follows it through a file and an export.
+        assert_no_default_is_left(
+            &default,
+            std::slice::from_ref(&original),
+            &["revoked", "user_header"],
+        );
         for (path, catalog) in &catalogs {
             let copy = KeySpec {
                 id: original.id,
