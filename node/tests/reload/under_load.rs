@@ -11,6 +11,7 @@ use crate::support::small_cluster::{
 };
 use crate::support::worker::{Function, Sidecar};
 use crate::support::{cli, turn, wait};
+use pontoon_health::DAY;
 use pontoon_net::socket;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_net::tls::dial::Trust;
@@ -116,6 +117,14 @@ fn reload_under_load(count: usize, rounds: usize) {
             "10m",
         ],
     );
+    nodes[0].ask(&[
+        "tenant",
+        "limit",
+        &llm.tenant,
+        "--user-tokens",
+        "1000000M/day",
+    ]);
+    let first_day = pontoon_net::clock::unix_seconds() / DAY;
     let ports = Vec::from_iter(worker_ports.iter().map(String::as_str));
     let _sidecars = [("web", &web), ("llm", &llm)].map(|(name, function)| {
         attach(
@@ -220,6 +229,16 @@ fn reload_under_load(count: usize, rounds: usize) {
         [streams, 0, tokens].map(Some),
         "{usage}"
     );
+    let spent = tokens + row["input_tokens"].as_u64().expect("a number");
+    wait::until(WITHIN, "the budget has each token once", || {
+        let usage = nodes[0].ask(&["usage"]);
+        let has_all = usage["rows"]
+            .as_array()?
+            .iter()
+            .any(|row| row["budget_tokens_used"] == spent);
+        // A budget begins again at midnight.
+        (has_all || pontoon_net::clock::unix_seconds() / DAY > first_day).then_some(())
+    });
     cli::run(&mut command(&nodes[0].member, &["cluster", "health"]));
     assert!(
         nodes
@@ -228,6 +247,7 @@ fn reload_under_load(count: usize, rounds: usize) {
     );
 }
 
+/// Proves C-USR-3.
 #[test]
 fn o_rld_1_only_node_is_reloaded_under_load() {
     reload_under_load(1, 3);
