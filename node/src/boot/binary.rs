@@ -3,6 +3,7 @@
 use pontoon_findings::Kind;
 use pontoon_net::platform;
 use pontoon_proto::peer::Warning;
+use std::ffi::OsStr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -17,12 +18,16 @@ impl Binary {
     /// That of a node's first process. A symbolic link in its path may point to another release later.
     pub(super) fn of_first_process() -> Self {
         let running = file_id(&platform::own_executable());
-        let executed = platform::executed_path().and_then(|path| std::path::absolute(path).ok());
+        // Not `AT_EXECFN`: rustix reads the kernel's copy of it, and crashes under Valgrind, which has moved the original.
+        let name = std::env::args_os().next().unwrap_or_default();
+        let search_path = std::env::var_os("PATH").unwrap_or_default();
         let is_usable = |path: &PathBuf| {
             file_id(path) == running && !path.starts_with("/proc") && !path.starts_with("/dev")
         };
-        let path = executed
-            .filter(is_usable)
+        let path = candidates(name.as_ref(), &search_path)
+            .into_iter()
+            .filter_map(|path| std::path::absolute(path).ok())
+            .find(is_usable)
             .or_else(|| std::env::current_exe().ok());
         Self {
             path: path.unwrap_or_default(),
@@ -62,6 +67,31 @@ impl Binary {
     }
 }
 
+/// The paths at which a shell looks for the program `name`.
+fn candidates(name: &Path, search_path: &OsStr) -> Vec<PathBuf> {
+    if name.components().count() > 1 {
+        return vec![name.to_owned()];
+    }
+    Vec::from_iter(std::env::split_paths(search_path).map(|directory| directory.join(name)))
+}
+
 fn file_id(path: &Path) -> Option<(u64, u64)> {
     path.metadata().ok().map(|file| (file.dev(), file.ino()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_bare_name_is_looked_up_in_the_search_path() {
+        let paths = |name: &str| candidates(name.as_ref(), "/a:/b".as_ref());
+        assert_eq!(
+            paths("pontoon"),
+            ["/a/pontoon", "/b/pontoon"].map(PathBuf::from)
+        );
+        for name in ["./pontoon", "bin/pontoon", "/pontoon"] {
+            assert_eq!(paths(name), [PathBuf::from(name)]);
+        }
+    }
 }

@@ -5,13 +5,10 @@ use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
 };
-use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt as _;
-use std::path::PathBuf;
 
 /// Room for the descriptors of one packet. A node has about ten listeners.
 const CONTROL_SPACE: usize = rustix::cmsg_space!(ScmRights(64));
@@ -70,9 +67,4 @@ pub fn receive_packet(
 /// An empty file that exists only in memory.
 pub fn memory_file() -> io::Result<File> {
     Ok(memfd_create("pontoon", MemfdFlags::CLOEXEC)?.into())
-}
-
-/// The path by which this process was executed, with its symbolic links.
-pub fn executed_path() -> Option<PathBuf> {
-    Some(OsStr::from_bytes(rustix::param::linux_execfn().to_bytes()).into())
 }

@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::io::{self, ErrorKind::Unsupported};
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::path::PathBuf;
 
 /// Unsupported.
 pub fn packet_pair() -> io::Result<(OwnedFd, OwnedFd)> {
@@ -30,9 +29,4 @@ pub fn receive_packet(
 /// Unsupported.
 pub fn memory_file() -> io::Result<File> {
     Err(Unsupported.into())
-}
-
-/// Unknown.
-pub fn executed_path() -> Option<PathBuf> {
-    None
 }
