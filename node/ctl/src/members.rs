@@ -238,7 +238,7 @@ pub async fn node(verb: NodeVerb) -> CommandResult {
             note_dry_run(dry_run, &what);
             if !dry_run {
                 note(
-                    "its server still holds the cluster's secrets, such as the CA's key and the join token: wipe its disks before you give it up. If you can't, replace the secrets: see docs/guides/adding-nodes.md#give-up-a-server",
+                    "its server still holds the cluster's secrets, such as the CA's key and the join token: wipe its disks before you give it up. If you can't, replace the secrets: see docs/guides/adding-nodes.md#decommission-a-server",
                 );
             }
             for outlook in &node.outlook {

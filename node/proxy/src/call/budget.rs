@@ -81,7 +81,7 @@ pub(super) fn explain(fault: Fault, budget: &Budget) -> Option<String> {
     let wait = Duration::from_secs(fault.row().retry_after?.into());
     match fault {
         Fault::UserRateReached { .. } => Some(format!(
-            "your limit is {} calls a minute; try again in {}",
+            "your limit is {} calls a minute; retry in {}",
             budget.limit.rate?,
             period(wait, " ")
         )),

@@ -162,7 +162,7 @@ async fn check_fallback(parts: &Parts, lineage: &Lineage) -> Result<(), Reply> {
         .map_err(|error| still_needed(&error.0))?;
     if !parts.cluster.is_disk_writable().await {
         let text = format!(
-            "no new process can start, because the disk of {} is full or has failed: free at least 64 MiB, and try again",
+            "no new process can start, because the disk of {} is full or has failed: free at least 64 MiB, and retry",
             parts.config.data_dir.display()
         );
         return Err(Reply::new(Outcome::NotNow, text));
@@ -244,7 +244,7 @@ fn quorum_obstacle<M: Machine>(parts: &Parts, group: &Group<M>, name: &str) -> O
         return None;
     };
     Some(format!(
-        "the group {name} {cause}: fix what `pontoon cluster health` lists, and try again"
+        "the group {name} {cause}: fix what `pontoon cluster health` lists, and retry"
     ))
 }
 
