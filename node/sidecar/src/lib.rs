@@ -21,6 +21,7 @@ mod leave;
 mod ops;
 pub mod options;
 mod service;
+mod state_file;
 mod stateless;
 pub mod timeouts;
 pub mod transport;

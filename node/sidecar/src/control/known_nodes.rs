@@ -1,15 +1,12 @@
 //! Saves the list of nodes across restarts, because those in the worker token may no longer exist by then (K-ATT-2).
 //!
 //! Only with TLS: the file may be outdated or altered, and only a certificate proves that an address still leads to this cluster.
-//! Sidecars may share the state directory, and also work without one.
 
 use super::selector::KnownNode;
 use crate::options::Settings;
-use pontoon_net::host::atomic_file;
-use pontoon_net::{platform, random, tasks};
-use std::fs;
-use std::io::{self, Read as _};
-use std::path::{Path, PathBuf};
+use crate::state_file::{read, write};
+use pontoon_net::tasks;
+use std::path::PathBuf;
 
 /// Maximum number of bytes read from the file: enough for a thousand nodes.
 const FILE_MAX: u64 = 256 << 10;
@@ -36,7 +33,7 @@ fn files(settings: &Settings) -> Vec<PathBuf> {
 pub(crate) fn load(settings: &Settings) -> Vec<KnownNode> {
     let entries = files(settings)
         .iter()
-        .find_map(|file| serde_json::from_str(&read(file).ok()?).ok());
+        .find_map(|file| serde_json::from_str(&read(file, FILE_MAX).ok()?).ok());
     let entries: Vec<(String, Option<String>, Option<String>)> = entries.unwrap_or_default();
     let allowed = entries
         .into_iter()
@@ -64,7 +61,7 @@ pub(super) fn store(settings: &Settings, nodes: &[KnownNode]) {
     let write_all = move || {
         for file in files
             .iter()
-            .filter(|file| read(file).ok().as_ref() != Some(&text))
+            .filter(|file| read(file, FILE_MAX).ok().as_ref() != Some(&text))
         {
             if let Err(error) = write(file, &text) {
                 tracing::info!(%error, file = %file.display(), "cannot remember the cluster's nodes; after a restart only the configured ones are known");
@@ -74,15 +71,4 @@ pub(super) fn store(settings: &Settings, nodes: &[KnownNode]) {
     tasks::spawn(tasks::Kind::Worker, "known-nodes", async {
         drop(tasks::blocking(write_all).await)
     });
-}
-
-fn read(file: &Path) -> io::Result<String> {
-    io::read_to_string(fs::File::open(file)?.take(FILE_MAX))
-}
-
-fn write(file: &Path, text: &str) -> io::Result<()> {
-    platform::create_state_directory(file.parent().unwrap_or(file))?;
-    let temporary = file.with_extension(hex::encode(random::bytes::<8>()));
-    let options = atomic_file::Options::default();
-    atomic_file::write(file, &temporary, text.as_bytes(), options)
 }
