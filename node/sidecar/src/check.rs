@@ -10,6 +10,7 @@ use super::worker::detected::Detected;
 use super::worker::health::{LastReceived, WorkerState};
 use super::worker::identity::{Identity, Platform};
 use super::worker::{forwarder, host, http};
+use crate::incarnation::process_record;
 use crate::worker::models;
 use ::http::StatusCode;
 use pontoon_net::clock;
@@ -442,11 +443,15 @@ impl Check<'_> {
 
     /// Reports whether sessions would survive a restart of the sidecar, and whether one of the worker would be noticed.
     fn identity(&self, identity: &Identity) {
+        let is_several = identity.has_several_processes();
+        let is_recordable = !is_several || process_record::file(self.settings).is_some();
         let (problem, advice) = match (identity, Platform::current()) {
-            _ if identity.fingerprint().is_some() => {
+            _ if identity.fingerprint().is_some() && is_recordable => {
                 self.report("ok", "process", IDENTIFIED);
                 if let Identity::Listeners(_) = identity {
                     self.report("", "", BY_LISTENER);
+                } else if is_several {
+                    self.report("", "", "if its state directory is writable, because the worker has several processes");
                 }
                 return;
             }
@@ -456,7 +461,7 @@ impl Check<'_> {
             }
             (_, Platform::Linux) => (
                 "cannot identify the worker's process, so sessions end with the sidecar, and a second one does not stand by",
-                "that needs one worker process, on a loopback address or a Unix socket",
+                "that needs a loopback address or a Unix socket; in Kubernetes, with --grpc-worker or without a state directory, also a single process",
             ),
             _ => (
                 "cannot see the worker's process, so a fast restart can go unnoticed",

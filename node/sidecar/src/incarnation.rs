@@ -5,6 +5,8 @@
 //! its id. All its sessions end with it, so that none continues on a restarted worker that has lost its state. One lock
 //! guards both [`Slots`] and the open tunnels.
 
+pub(super) mod process_record;
+
 use super::Counters;
 use super::control::contact::Contact;
 use super::stateless::callers::Callers;
@@ -91,6 +93,8 @@ pub(super) struct WorkerIncarnation {
     pub(super) needs_localhost: OnceCell<bool>,
     /// The key of the worker's server, as of this incarnation's start.
     pub(super) server_key: Option<String>,
+    /// Notified when the process of a session has become known.
+    attributed: Notify,
     started: Instant,
     drain_deadline: OnceLock<Instant>,
     /// The catalog incarnation that its fences belong to.
@@ -208,6 +212,7 @@ impl WorkerIncarnation {
             in_use: InUse::default(),
             callers: Callers::default(),
             links: Links::default(),
+            attributed: Notify::new(),
             started: clock::now(),
             drain_deadline: OnceLock::new(),
             catalog_incarnation: OnceLock::new(),
@@ -244,8 +249,13 @@ impl WorkerIncarnation {
     pub(super) fn settle(&self, id: RequestId, process: u32) -> u32 {
         let mut state = self.lock();
         state.parent_accepts |= !state.identity.acceptors().contains(&process);
-        let held = state.held.get_mut(&id);
-        held.map_or(process, |held| *held.process.get_or_insert(process))
+        let Some(held) = state.held.get_mut(&id) else {
+            return process;
+        };
+        *held.process.get_or_insert_with(|| {
+            self.attributed.notify_one();
+            process
+        })
     }
 
     /// Updates the list of processes that share the worker's port. Ends the sessions of those that have exited, because
@@ -254,37 +264,61 @@ impl WorkerIncarnation {
     pub(super) fn follow_processes(self: &Arc<Self>, identity: &Identity) -> Option<String> {
         let now = identity.acceptors();
         let candidates = identity.candidates();
-        let lost: Vec<(RequestId, u64)> = {
-            let mut state = self.lock();
-            let before = std::mem::replace(&mut state.identity, identity.clone());
-            let verdict = before.judge(Platform::current(), Observation::Acceptors(now));
-            let process = |id: &RequestId| state.held.get(id).and_then(|held| held.process);
-            let is_alive =
-                |id: &RequestId| process(id).map(|process| candidates.contains(&process));
-            // A session in a process that remains shows that the other one was not the only acceptor, but perhaps a helper.
-            if let Verdict::Exited(only) = verdict
-                && !state.held.is_empty()
-                && !state.held.keys().any(|id| is_alive(id) == Some(true))
-            {
-                return Some(format!("the worker's process {only} has exited"));
-            }
-            let gone = |id: &RequestId| !is_alive(id).unwrap_or(verdict == Verdict::Same);
-            let carried = state.slots.sessions();
-            let lost = carried.filter(|(id, ..)| gone(id));
-            lost.map(|(id, _, fence)| (id, fence.index)).collect()
-        };
+        let mut state = self.lock();
+        let before = std::mem::replace(&mut state.identity, identity.clone());
+        let verdict = before.judge(Platform::current(), Observation::Acceptors(now));
+        let process = |id: &RequestId| state.held.get(id).and_then(|held| held.process);
+        let is_alive = |id: &RequestId| process(id).map(|process| candidates.contains(&process));
+        // A session in a process that remains shows that the other one was not the only acceptor, but perhaps a helper.
+        if let Verdict::Exited(only) = verdict
+            && !state.held.is_empty()
+            && !state.held.keys().any(|id| is_alive(id) == Some(true))
+        {
+            return Some(format!("the worker's process {only} has exited"));
+        }
+        let gone = |id: &RequestId| !is_alive(id).unwrap_or(verdict == Verdict::Same);
+        let carried = state.slots.sessions();
+        let lost = carried.filter(|(id, ..)| gone(id));
+        let lost = Vec::from_iter(lost.map(|(id, _, fence)| (id, fence.index)));
         if !lost.is_empty() {
             let sessions = lost.len();
             tracing::info!(
                 sessions,
                 "a process of the worker has exited, and its sessions with it"
             );
-            for (id, _) in &lost {
-                self.end(*id, WORKER_LOST);
-            }
-            self.status.send_modify(|status| status.lost.extend(lost));
+            self.lose(&mut state, lost);
         }
         None
+    }
+
+    /// Keeps each inherited session in the process that has its state, and ends the others (K-ATT-8d).
+    fn inherit_processes(self: &Arc<Self>, state: &mut State) {
+        let saved = process_record::load(&self.settings, state.identity.candidates());
+        let mut lost = Vec::new();
+        for (id, _, fence) in state.slots.sessions() {
+            match saved.get(&id) {
+                Some(&process) => {
+                    state.held.entry(id).or_default().process = Some(process);
+                }
+                None => lost.push((id, fence.index)),
+            }
+        }
+        if !lost.is_empty() {
+            tracing::warn!(
+                sessions = lost.len(),
+                "ending the sessions whose process has exited, or is not recorded in the state directory"
+            );
+            self.lose(state, lost);
+        }
+    }
+
+    /// Ends sessions whose state is lost, and reports them to the nodes with their binding indexes.
+    fn lose(self: &Arc<Self>, state: &mut State, lost: Vec<(RequestId, u64)>) {
+        for (id, _) in &lost {
+            let slot = state.slots.end(*id);
+            self.let_go(state, *id, slot, WORKER_LOST);
+        }
+        self.status.send_modify(|status| status.lost.extend(lost));
     }
 
     /// The routes to nodes.
@@ -319,7 +353,11 @@ impl WorkerIncarnation {
 
     /// Completes the succession on a welcome. Only the first welcome of a takeover loads its bindings; false if it has
     /// none.
-    pub(super) fn settle_succession(&self, inherited: Option<Inherited>, generation: u64) -> bool {
+    pub(super) fn settle_succession(
+        self: &Arc<Self>,
+        inherited: Option<Inherited>,
+        generation: u64,
+    ) -> bool {
         let mut state = self.lock();
         if state.succession == Succession::TakingOver {
             let Some(Inherited {
@@ -339,6 +377,9 @@ impl WorkerIncarnation {
                 ))
             });
             state.slots.inherit(sessions, fence(last_binding_index));
+            if self.worker.identity.has_several_processes() {
+                self.inherit_processes(&mut state);
+            }
         }
         state.succession = Succession::Unspecified;
         true

@@ -41,7 +41,7 @@ use control::selector::NodeSelector;
 use control::status::WorkerStatus;
 use futures::FutureExt as _;
 use futures::future::FusedFuture as _;
-use incarnation::{Origin, WorkerIncarnation};
+use incarnation::{Origin, WorkerIncarnation, process_record};
 use options::Settings;
 use pontoon_net::drain::{Drain, Draining, Stage};
 use pontoon_net::log::RepeatFilter;
@@ -277,13 +277,15 @@ async fn run_incarnations(
         if !matches!(origin, Origin::Takeover(_)) {
             counters.incarnations.add();
         }
-        let fingerprint = probe.found().identity.fingerprint();
+        let identity = &probe.found().identity;
+        let allows_takeover = settings.sends_fingerprint
+            && (!identity.has_several_processes() || process_record::prepare(settings));
         let incarnation = Arc::new(WorkerIncarnation::new(
             Arc::clone(settings),
             Arc::clone(counters),
             status,
             probe.found().clone(),
-            fingerprint.filter(|_| settings.sends_fingerprint),
+            identity.fingerprint().filter(|_| allows_takeover),
             origin,
         ));
         let attachment = Attachment::new(selector, attached.clone(), was_attached);
@@ -420,6 +422,11 @@ async fn live(
         tasks::Kind::Worker,
         "sidecar-health-poll",
         health_poll::run(Arc::clone(incarnation)),
+    );
+    tasks::spawn(
+        tasks::Kind::Worker,
+        "sidecar-process-record",
+        process_record::save(Arc::clone(incarnation)),
     );
     let mut attach = pin!(attachment.run(incarnation).fuse());
     let mut leaving = drain.clone();

@@ -7,7 +7,7 @@
 //!
 //! [`early_responses`] and [`truncation`] test how the kernel closes connections, with the scripted workers of [`fixtures`].
 //! [`health_checks`] and [`routes`] need TLS, [`reattachment`] and [`canary`] child processes, and [`forward_proxies`] environment variables.
-//! [`rejections`] reads the exit code of a process.
+//! [`rejections`] reads the exit code of a process, and [`takeover`] needs servers that fork.
 
 mod balancers;
 mod canary;
@@ -24,6 +24,7 @@ mod plain;
 mod reattachment;
 mod rejections;
 mod routes;
+mod takeover;
 mod truncation;
 
 use crate::support::client::Client;

@@ -84,7 +84,7 @@ fn has_curl() -> bool {
 
 /// Parses the JSON body of a 200 response.
 #[track_caller]
-fn told(answer: &Answer) -> Value {
+pub(super) fn told(answer: &Answer) -> Value {
     assert_eq!(answer.status, 200, "{}", answer.text());
     serde_json::from_str(answer.text()).expect("JSON")
 }

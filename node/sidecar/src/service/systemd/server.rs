@@ -89,7 +89,7 @@ pub(super) fn needed_user(
         ))
     })?;
     say(&format!(
-        "{why}. So it runs as their user, {}. Sessions then end with their process, and can end when the sidecar restarts. {exception}.",
+        "{why}. So it runs as their user, {}. Sessions then end with their process. {exception}.",
         user.name
     ));
     Ok(Some(user))

@@ -185,14 +185,21 @@ impl Identity {
     /// those of released sidecars, so its input must not change.
     pub(crate) fn fingerprint(&self) -> Option<[u8; 32]> {
         let (origin, sockets) = match self {
-            // A successor would not know which of several processes has a session.
             Self::Processes {
                 sockets, owners, ..
             } if owners.len() == 1 => (processes::identity(owners[0])?, sockets),
+            // Only a successor that also sees several processes looks up which of them has a session.
+            Self::Processes { sockets, .. } => {
+                (format!("several {}", processes::boot_id()?), sockets)
+            }
             Self::Listeners(sockets) => (processes::boot_id()?, sockets),
-            Self::Port | Self::ProcessIds(_) | Self::Processes { .. } => return None,
+            Self::Port | Self::ProcessIds(_) => return None,
         };
         Some(key::hash(&format!("{origin} {sockets:?}")))
+    }
+
+    pub(crate) fn has_several_processes(&self) -> bool {
+        matches!(self, Self::Processes { owners, .. } if owners.len() > 1)
     }
 
     pub(crate) fn sockets(&self) -> Option<&Sockets> {
@@ -284,14 +291,16 @@ mod tests {
         any(feature = "portable", not(target_os = "linux")),
         ignore = "needs Linux"
     )]
-    fn k_att_8_fingerprint_needs_invisible_processes_or_a_single_one() {
+    fn k_att_8_fingerprints_differ_for_one_process_several_and_invisible_ones() {
         let own = std::process::id();
         let released = pontoon_net::platform::process_identity(own).unwrap() + " {1}";
         assert_eq!(processes(&[own]).fingerprint(), Some(key::hash(&released)));
         let [one, other] = [1, 2].map(|inode| Identity::Listeners([inode].into()).fingerprint());
         assert!(one.is_some() && other.is_some() && one != other);
-        let ids = Identity::ProcessIds([1].into());
-        for identity in [Identity::Port, ids, processes(&[own, own + 1])] {
+        let several = processes(&[own, own + 1]).fingerprint();
+        assert!(![None, one, processes(&[own]).fingerprint()].contains(&several));
+        assert_eq!(processes(&[own + 1, own + 2]).fingerprint(), several);
+        for identity in [Identity::Port, Identity::ProcessIds([1].into())] {
             assert_eq!(identity.fingerprint(), None, "{identity:?}");
         }
     }

@@ -123,7 +123,7 @@ pub(super) fn parents(owners: &[u32], acceptors: &[u32]) -> Vec<u32> {
 }
 
 /// A text that no other process has, on any machine or after a reboot.
-pub(super) fn identity(pid: u32) -> Option<String> {
+pub(crate) fn identity(pid: u32) -> Option<String> {
     if pontoon_net::host::is_simulated() {
         return Some(pid.to_string());
     }

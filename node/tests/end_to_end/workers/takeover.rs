@@ -1,0 +1,154 @@
+//! Restarts the sidecar of a server that has several processes.
+
+use super::ordinary::{listens, serve, told};
+use super::shared;
+use crate::support::member::free;
+use crate::support::process::{self, Process};
+use crate::support::raw::{Answer, exchange};
+use crate::support::wait;
+use crate::support::worker::{Function, Sidecar, attached};
+use rustix::process::Signal;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const WITHIN: Duration = Duration::from_secs(30);
+
+/// A Python server with its function.
+struct Server {
+    name: &'static str,
+    address: String,
+    function: Function,
+    state_directory: PathBuf,
+    process: Process,
+}
+
+impl Server {
+    /// The address is the last argument of `command`. Returns `None` without Python.
+    fn start(name: &'static str, command: &[&str]) -> Option<Self> {
+        let cluster = shared();
+        let address = free();
+        let logs = cluster.data().join("logs");
+        let process = serve(name, &logs, &[command, &[&address]].concat())?;
+        listens(&process, &address);
+        Some(Self {
+            name,
+            address,
+            function: Function::create(cluster, name, &["--slots", "512", "--grace", "60s"]),
+            state_directory: cluster.data().join(format!("{name}-state")),
+            process,
+        })
+    }
+
+    fn sidecar(&self, number: u32) -> Process {
+        let cluster = shared();
+        let key = &self.function.worker_key;
+        let mut command = Sidecar::command(cluster, self.name, "us-east", &self.address, key);
+        command
+            .args(["--health", "http:/health"])
+            .env("STATE_DIRECTORY", &self.state_directory);
+        let name = format!("{}-sidecar-{number}", self.name);
+        let sidecar = Process::start(&name, &cluster.data().join("logs"), &mut command);
+        wait::until(WITHIN, "the sidecar attaches", || {
+            let output = sidecar.output();
+            output.contains("attached to a node").then_some(())
+        });
+        attached(cluster, self.name, 2);
+        sidecar
+    }
+
+    /// Stops a sidecar once it has saved these sessions, because a busy disk delays that.
+    fn stop(&self, sidecar: Process, signal: Signal, sessions: &[&str]) {
+        wait::until(WITHIN, "the sessions' processes are saved", || {
+            let mut files = fs::read_dir(&self.state_directory).ok()?.flatten();
+            let file = files.find(|file| file.path().extension() == Some("json".as_ref()))?;
+            let text = fs::read_to_string(file.path()).ok()?;
+            sessions.iter().all(|id| text.contains(id)).then_some(())
+        });
+        sidecar.signal(signal);
+        sidecar.wait(WITHIN);
+    }
+
+    fn call(&self, path: &str, session: Option<&str>) -> Answer {
+        let id = session.map(|id| ("nvcf-reqid", id));
+        let node = shared().client_address("us-east");
+        exchange(node, "GET", path, &self.function.keys(id.as_slice()))
+    }
+
+    /// Opens sessions until two processes have one. Returns each such process with one of its sessions, whose count is 1.
+    fn sessions_in_two_processes(&self) -> [(u64, String); 2] {
+        let mut sessions = BTreeMap::new();
+        wait::until(WITHIN, "two processes have a session", || {
+            let first = self.call("/", None);
+            let process = told(&first)["process"].as_u64().expect("a process id");
+            sessions.insert(process, first.header("nvcf-reqid").to_owned());
+            Vec::from_iter(sessions.clone()).try_into().ok()
+        })
+    }
+
+    fn count(&self, session: &str) -> Value {
+        told(&self.call("/", Some(session)))["count"].clone()
+    }
+
+    fn await_not_found(&self, session: &str) {
+        wait::until(WITHIN, "the session has ended", || {
+            let response = self.call("/", Some(session));
+            assert_ne!(response.status, 200, "{}", response.text());
+            (response.status == 404).then_some(())
+        });
+    }
+}
+
+#[test]
+fn k_att_8d_sessions_stay_in_their_processes_across_restarts_of_the_sidecar() {
+    let _logs = shared().logs_on_panic();
+    let command = ["gunicorn", "--workers", "2", "apps:wsgi", "--bind"];
+    let Some(server) = Server::start("two-processes", &command) else {
+        return;
+    };
+    wait::until(WITHIN, "gunicorn has forked twice", || {
+        (server.process.output().matches("Booting worker").count() == 2).then_some(())
+    });
+    let mut sidecar = server.sidecar(0);
+    let sessions = server.sessions_in_two_processes();
+    let ids = sessions.each_ref().map(|(_, session)| session.as_str());
+    // The second sidecar gets no call, and must still pass the sessions on.
+    for number in 1..=2 {
+        server.stop(sidecar, Signal::TERM, &ids);
+        sidecar = server.sidecar(number);
+    }
+    for count in 2..=9 {
+        for (_, session) in &sessions {
+            assert_eq!(server.count(session), count);
+        }
+    }
+
+    server.stop(sidecar, Signal::KILL, &ids);
+    let [(exiting, lost), (_, kept)] = sessions;
+    process::send(exiting.try_into().expect("a process id"), Signal::KILL);
+    let sidecar = server.sidecar(3);
+    assert_eq!(server.count(&kept), 10);
+    server.await_not_found(&lost);
+
+    server.stop(sidecar, Signal::TERM, &[&kept]);
+    fs::remove_dir_all(&server.state_directory).expect("removed");
+    let _sidecar = server.sidecar(4);
+    server.await_not_found(&kept);
+}
+
+#[test]
+fn k_att_8d_session_of_a_server_with_a_forked_helper_survives_the_sidecar() {
+    let _logs = shared().logs_on_panic();
+    let Some(server) = Server::start("kept-helper", &["helper_server"]) else {
+        return;
+    };
+    let sidecar = server.sidecar(0);
+    let first = server.call("/", None);
+    assert_eq!(first.status, 200, "{}", first.text());
+    let session = first.header("nvcf-reqid");
+    server.stop(sidecar, Signal::TERM, &[session]);
+    let _sidecar = server.sidecar(1);
+    assert_eq!(server.call("/", Some(session)).status, 200);
+}
