@@ -52,7 +52,7 @@ pub(super) fn needed_user(
         return Ok(None);
     }
     if let Some(path) = options.worker.strip_prefix("unix:")
-        && processes::acceptors(&processes::owners(&unix_listeners(path), &[])).len() > 1
+        && processes::acceptors(&stateful_owners(&unix_listeners(path))).len() > 1
     {
         return Err(usage(&format!(
             "nothing was changed. Several processes listen on {port}, and the sidecar can keep each session in one only behind a TCP port: \
@@ -63,7 +63,7 @@ pub(super) fn needed_user(
     let mut by_address = port
         .sockets_by_address()
         .into_iter()
-        .map(|sockets| processes::owners(&sockets, &[]));
+        .map(|sockets| stateful_owners(&sockets));
     let Some(owners) = by_address.find(|owners| owners.len() > 1) else {
         return Ok(None);
     };
@@ -77,7 +77,7 @@ pub(super) fn needed_user(
     );
     // The installation can't tell these servers from those whose processes share the connections.
     let exception = format!(
-        "If only their parent accepts connections, or they only forward calls, as nginx does, add --user {DEFAULT_USER} instead"
+        "If only their parent accepts connections, or they only forward calls, add --user {DEFAULT_USER} instead"
     );
     let user = users
         .first()
@@ -93,6 +93,13 @@ pub(super) fn needed_user(
         user.name
     ));
     Ok(Some(user))
+}
+
+/// The processes that have these sockets, and may keep a session's state. Those of nginx only forward, and each reload replaces them.
+fn stateful_owners(sockets: &BTreeSet<u64>) -> Vec<u32> {
+    let mut owners = processes::owners(sockets, &[]);
+    owners.retain(|pid| !platform::command_line(*pid).starts_with(b"nginx: "));
+    owners
 }
 
 /// The inodes of the listening Unix sockets with this path. See proc_net(5).
