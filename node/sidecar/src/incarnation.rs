@@ -229,6 +229,12 @@ impl WorkerIncarnation {
         (state.identity.candidates(), of)
     }
 
+    /// Whether a session has not ended, and its worker is alive.
+    pub(super) fn is_open(&self, id: RequestId) -> bool {
+        let state = self.lock();
+        !state.ended && state.held.contains_key(&id)
+    }
+
     /// Whether several processes are known to accept connections.
     pub(super) fn has_several_acceptors(&self) -> bool {
         let state = self.lock();

@@ -7,7 +7,7 @@
 //!
 //! [`early_responses`] and [`truncation`] test how the kernel closes connections, with the scripted workers of [`fixtures`].
 //! [`health_checks`] and [`routes`] need TLS, [`reattachment`] and [`canary`] child processes, and [`forward_proxies`] environment variables.
-//! [`rejections`] reads the exit code of a process, and [`takeover`] needs servers that fork.
+//! [`rejections`] reads the exit code of a process, and [`forking`] needs servers with several processes.
 
 mod balancers;
 mod canary;
@@ -15,6 +15,7 @@ mod crowds;
 mod descendants;
 mod early_responses;
 mod fixtures;
+mod forking;
 mod forward_proxies;
 mod health_checks;
 mod ingress;
@@ -24,7 +25,6 @@ mod plain;
 mod reattachment;
 mod rejections;
 mod routes;
-mod takeover;
 mod truncation;
 
 use crate::support::client::Client;

@@ -1,7 +1,8 @@
-//! Opens a tunnel: connects to the worker and to the entry node, sends CONNECT, and copies bytes both ways
+//! Opens a tunnel: connects to the worker's [`process`] and to the entry node, sends CONNECT, and copies bytes both ways
 //! ([`splice`]). If the tunnel's link fails, its [`keeper`] resumes it with a [`redial`].
 
 mod keeper;
+mod process;
 mod redial;
 mod splice;
 
@@ -12,10 +13,9 @@ use pontoon_net::on_wake::OnWake;
 use super::routes::Route;
 use crate::timeouts;
 use crate::transport::ConnectOptions;
-use crate::worker::identity::{DialCheck, Observation, Platform, Verdict, processes};
+use crate::worker::identity::{DialCheck, Observation, Platform, Verdict};
 use crate::worker::protocol::Support;
 use crate::worker::reuse_port;
-use crate::worker::target::{self, Connection};
 use bytes::BytesMut;
 use futures::StreamExt as _;
 use futures::future::OptionFuture;
@@ -26,15 +26,15 @@ use super::attempts::Attempt;
 use super::links::{NodeLink, Registration};
 use futures::FutureExt;
 use pontoon_net::link::{self, Link};
-use pontoon_net::socket::{self, TcpStream};
+use pontoon_net::socket;
 use pontoon_net::tls::Stream;
-use pontoon_proto::backoff::Backoff;
 use pontoon_proto::connect::WorkerProtocol;
 use pontoon_proto::connect::printable;
 use pontoon_proto::id::{RequestId, WorkerId};
 use pontoon_proto::link::{Frame, RoundTrip};
 use pontoon_proto::ticket::Ticket;
 use pontoon_proto::worker::OpenTunnel;
+use process::WorkerConnection;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,9 +43,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-
-/// How long a process that is not busy may take to accept a connection.
-const ACCEPTED_WITHIN: Duration = Duration::from_millis(100);
 
 /// Maximum length of the response to a CONNECT, in bytes.
 const RESPONSE_MAX: usize = 16 * 1024;
@@ -169,7 +166,7 @@ pub(crate) enum FirstLink {
 pub(crate) struct Dialed<'a> {
     pub(crate) registration: Registration<'a>,
     pub(crate) link: FirstLink,
-    pub(crate) worker: Connection,
+    pub(crate) worker: WorkerConnection,
 }
 
 /// The status of a rejected CONNECT.
@@ -254,7 +251,7 @@ pub(crate) async fn dial<'a>(
 pub(crate) async fn dial_worker(
     incarnation: &WorkerIncarnation,
     order: &TunnelRequest,
-) -> Result<Connection, String> {
+) -> Result<WorkerConnection, String> {
     if incarnation.lock().ended {
         return Err("the worker is dead".to_owned());
     }
@@ -264,8 +261,8 @@ pub(crate) async fn dial_worker(
     incarnation.model_reads.finished().await;
     let session = order.session();
     // Any process may serve a stateless call.
-    let (processes, wanted) = session
-        .map(|id| incarnation.processes(id))
+    let processes = session
+        .map(|id| incarnation.processes(id).0)
         .unwrap_or_default();
     let dial = async {
         let connection = match &incarnation.settings.grpc_worker {
@@ -274,9 +271,10 @@ pub(crate) async fn dial_worker(
                 let sockets = session.map(|_| incarnation.grpc_sockets.get_or_init(find));
                 reuse_port::dial(port, WorkerProtocol::Http2, &processes, sockets)
                     .await
+                    .map(WorkerConnection::Ready)
                     .map_err(of_worker)
             }
-            _ => dial_process(incarnation, session, &processes, wanted).await,
+            _ => process::dial(incarnation, session, &processes).await,
         }?;
         if was_restarted(incarnation, session).await {
             return Err("the worker was restarted".to_owned());
@@ -307,78 +305,6 @@ async fn was_restarted(incarnation: &WorkerIncarnation, session: Option<RequestI
         has_broken: false,
     };
     worker.identity.judge(Platform::current(), accepted) != Verdict::Same
-}
-
-/// `wanted` is the one of `processes` that owns the session, if that is known.
-async fn dial_process(
-    incarnation: &WorkerIncarnation,
-    session: Option<RequestId>,
-    processes: &[u32],
-    mut wanted: Option<u32>,
-) -> Result<Connection, String> {
-    let mut stream = dial_any(incarnation, processes).await?;
-    let Some(id) = session else { return Ok(stream) };
-    if processes.len() < 2 {
-        return Ok(stream);
-    }
-    // The other connections stay open, so that a process that serves one at a time does not accept the next.
-    let mut others = Vec::new();
-    for attempt in 1..=timeouts::PROCESS_ATTEMPTS {
-        let Some(socket) = target::tcp(&stream) else {
-            return Ok(stream);
-        };
-        let may_wait = wanted.is_none() || !incarnation.has_several_acceptors();
-        let Some(process) = accepted_by(socket, processes, may_wait).await else {
-            return Ok(stream);
-        };
-        let has_it = incarnation.settle(id, process);
-        if has_it == process {
-            return Ok(stream);
-        }
-        wanted = Some(has_it);
-        others.push(stream);
-        sleep(timeouts::PROCESS_DELAY_STEP * attempt).await;
-        stream = dial_any(incarnation, processes).await?;
-    }
-    Err(format!(
-        "{} processes share the worker's port, and the one that owns the session does not accept connections",
-        processes.len()
-    ))
-}
-
-/// Waits for one of `among` to accept a connection, and returns it. With `may_wait`, returns `None` if all are busy.
-async fn accepted_by(stream: &TcpStream, among: &[u32], may_wait: bool) -> Option<u32> {
-    let mut backoff = Backoff::new(Duration::from_millis(1), ACCEPTED_WITHIN);
-    let mut waited = Duration::ZERO;
-    loop {
-        if let Some(process) = processes::accepted_by(stream, among) {
-            return Some(process);
-        }
-        if may_wait && waited >= ACCEPTED_WITHIN {
-            return None;
-        }
-        let delay = backoff.next_delay();
-        sleep(delay).await;
-        waited += delay;
-    }
-}
-
-async fn dial_any(
-    incarnation: &WorkerIncarnation,
-    processes: &[u32],
-) -> Result<Connection, String> {
-    let worker = &incarnation.worker;
-    let protocol = match incarnation.settings.grpc_worker {
-        Some(_) => WorkerProtocol::Http1,
-        None => worker.protocol(),
-    };
-    let dial = reuse_port::dial(
-        &worker.target,
-        protocol,
-        processes,
-        worker.identity.sockets(),
-    );
-    dial.await.map_err(of_worker)
 }
 
 fn of_worker(error: io::Error) -> String {

@@ -1,9 +1,10 @@
 //! Copies a tunnel's bytes between the node and the worker without parsing them, and propagates half-closes and resets.
 
 use super::TunnelRequest;
+use super::process::{self, WorkerConnection};
 use crate::incarnation::WorkerIncarnation;
 use crate::tunnel::attempts::Attempt;
-use crate::worker::target::{self, Connection};
+use crate::worker::target;
 use futures::FutureExt as _;
 use futures::future::FusedFuture as _;
 use parking_lot::Mutex;
@@ -48,7 +49,7 @@ enum Broken {
 pub(super) async fn splice(
     incarnation: &WorkerIncarnation,
     mut node: link::Stream,
-    worker: Connection,
+    worker: WorkerConnection,
     order: &TunnelRequest,
     attempt: Option<&Attempt>,
 ) {
@@ -57,6 +58,23 @@ pub(super) async fn splice(
     counters.tunnels_opened.add();
     let _open = counters.tunnels_open.enter();
     let started = clock::now();
+    let (worker, sent) = match worker {
+        WorkerConnection::Ready(worker) => (worker, 0),
+        WorkerConnection::Queued(worker, id) => {
+            match Box::pin(process::confirm(
+                incarnation,
+                id,
+                worker,
+                &mut node,
+                attempt,
+            ))
+            .await
+            {
+                Ok(confirmed) => confirmed,
+                Err(error) => return tracing::info!(session = %id, error, "a tunnel failed"),
+            }
+        }
+    };
 
     let detected = &incarnation.worker;
     let silence = &detected.silence;
@@ -71,7 +89,7 @@ pub(super) async fn splice(
             silence.on_output(data, *last_input.lock(), clock::now());
         }
     });
-    let sent = AtomicU64::new(0);
+    let sent = AtomicU64::new(sent);
     let received = AtomicU64::new(0);
     let has_node_finished = AtomicBool::new(false);
     let reset = ResetLatch::default();

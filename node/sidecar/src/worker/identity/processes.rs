@@ -148,6 +148,12 @@ pub(crate) fn accepted_socket(stream: &TcpStream) -> Option<u64> {
     platform::accepted_socket(stream.local_addr().ok()?, stream.peer_addr().ok()?)
 }
 
+/// Whether a connection of ours is known to wait for a process to accept it.
+pub(crate) fn is_queued(stream: &TcpStream) -> bool {
+    let ends = stream.local_addr().ok().zip(stream.peer_addr().ok());
+    ends.is_some_and(|(ours, theirs)| platform::is_queued(ours, theirs))
+}
+
 /// Which of these processes has accepted a connection of ours; `None` while none has.
 pub(crate) fn accepted_by(stream: &TcpStream, among: &[u32]) -> Option<u32> {
     let sockets = BTreeSet::from([accepted_socket(stream)?]);

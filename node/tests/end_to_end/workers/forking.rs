@@ -1,4 +1,4 @@
-//! Restarts the sidecar of a server that has several processes.
+//! Servers with several processes, which are busy, defer their accepts, or lose their sidecar.
 
 use super::ordinary::{listens, serve, told};
 use super::shared;
@@ -12,6 +12,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
+use std::thread;
 use std::time::Duration;
 
 const WITHIN: Duration = Duration::from_secs(30);
@@ -40,6 +41,16 @@ impl Server {
             state_directory: cluster.data().join(format!("{name}-state")),
             process,
         })
+    }
+
+    /// Starts `forking_server.py` in this mode, and its sidecar.
+    fn forking(name: &'static str, mode: &str) -> Option<(Self, Process)> {
+        let server = Self::start(name, &["forking_server", mode])?;
+        wait::until(WITHIN, "the server has forked", || {
+            server.process.output().contains("forked").then_some(())
+        });
+        let sidecar = server.sidecar(0);
+        Some((server, sidecar))
     }
 
     fn sidecar(&self, number: u32) -> Process {
@@ -92,6 +103,14 @@ impl Server {
         told(&self.call("/", Some(session)))["count"].clone()
     }
 
+    /// Asserts that the session of this first response counts on.
+    fn assert_continues(&self, first: &Answer) {
+        assert_eq!(told(first)["count"], 1);
+        for count in 2..=6 {
+            assert_eq!(self.count(first.header("nvcf-reqid")), count);
+        }
+    }
+
     fn await_not_found(&self, session: &str) {
         wait::until(WITHIN, "the session has ended", || {
             let response = self.call("/", Some(session));
@@ -99,6 +118,56 @@ impl Server {
             (response.status == 404).then_some(())
         });
     }
+}
+
+#[test]
+fn c_rsm_7e_sessions_stay_in_one_process_of_a_server_that_defers_accepts() {
+    let _logs = shared().logs_on_panic();
+    let Some((server, _sidecar)) = Server::forking("deferring", "defer") else {
+        return;
+    };
+    for _ in 0..4 {
+        server.assert_continues(&server.call("/", None));
+    }
+}
+
+#[test]
+fn c_rsm_7e_sessions_that_open_while_all_processes_are_busy_stay_in_theirs() {
+    let _logs = shared().logs_on_panic();
+    let Some((server, _sidecar)) = Server::forking("all-busy", "plain") else {
+        return;
+    };
+    let marks = shared().data().join("all-busy-marks");
+    fs::create_dir(&marks).expect("a new directory");
+    let release = marks.join("release");
+    let block = format!("/block{}", release.display());
+    let port = server.address.rsplit(':').next().expect("a port");
+    let listener = format!(
+        ":{:04X} 00000000:0000 0A",
+        port.parse::<u16>().expect("a port")
+    );
+    let backlog = || {
+        let table = fs::read_to_string("/proc/net/tcp").ok()?;
+        let queues = table.split_once(&listener)?.1.split_whitespace().next()?;
+        u32::from_str_radix(queues.split_once(':')?.1, 16).ok()
+    };
+    thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| exchange(&server.address, "GET", &block, &[]));
+        }
+        let are_busy = wait::within(WITHIN, || {
+            (fs::read_dir(&marks).ok()?.count() == 4).then_some(())
+        });
+        let opens = [(); 8].map(|()| scope.spawn(|| server.call("/", None)));
+        let are_queued = wait::within(WITHIN, || backlog().filter(|length| *length >= 8));
+        // Longer than a dial waits for a process.
+        wait::emulate_delay(Duration::from_millis(500));
+        fs::write(&release, "").expect("written");
+        assert!(are_busy.is_some() && are_queued.is_some());
+        for first in opens.map(|open| open.join().expect("a response")) {
+            server.assert_continues(&first);
+        }
+    });
 }
 
 #[test]

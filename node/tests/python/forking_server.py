@@ -1,0 +1,50 @@
+"""Four processes share a port, and each serves one connection at a time. A response has its session's count in that process.
+
+The arguments are `defer` or `plain`, and the address. With `defer`, a process accepts only connections that have data, as in uWSGI.
+`/block/PATH` creates the file PATH.PID, and responds once PATH exists.
+"""
+
+import collections
+import ctypes
+import http.server
+import os
+import signal
+import socket
+import sys
+import time
+from pathlib import Path
+
+PR_SET_PDEATHSIG = 1
+
+counts: collections.Counter[str | None] = collections.Counter()
+
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        if self.path.startswith("/block/"):
+            release = Path(self.path.removeprefix("/block"))
+            Path(f"{release}.{os.getpid()}").touch()
+            while not release.exists():
+                time.sleep(0.01)
+        session = self.headers["nvcf-reqid"]
+        counts[session] += 1
+        body = b'{"count": %d}' % counts[session]
+        self.send_response(200)
+        self.send_header("content-length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+
+host, port = sys.argv[2].rsplit(":", 1)
+server = http.server.HTTPServer((host, int(port)), Handler)
+server.socket.listen(128)
+if sys.argv[1] == "defer":
+    server.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 60)
+for _ in range(4):
+    if not os.fork():
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        while True:
+            connection, client = server.get_request()
+            server.process_request(connection, client)
+print("forked", flush=True)
+signal.pause()
