@@ -28,9 +28,17 @@ pub(crate) fn file(settings: &Settings) -> Option<PathBuf> {
         return None;
     }
     let directory = settings.state_directory.as_ref()?;
-    let Settings { worker, name, .. } = settings;
+    let Settings {
+        worker,
+        name,
+        region,
+        version,
+        ..
+    } = settings;
     // Machines may share a home directory.
-    let hash = pontoon_proto::key::hash(&format!("{} {worker} {name}", platform::host_name()));
+    let host = platform::host_name();
+    let version = version.map(|id| id.to_string()).unwrap_or_default();
+    let hash = pontoon_proto::key::hash(&format!("{host} {worker} {name} {region} {version}"));
     Some(directory.join(format!("processes-{}.json", hex::encode(&hash[..16]))))
 }
 
@@ -46,7 +54,7 @@ pub(crate) fn prepare(settings: &Settings) -> bool {
 }
 
 fn log_failure(file: &Path, error: &std::io::Error) {
-    tracing::warn!(%error, file = %file.display(), "cannot save which process has each session, so sessions end with this sidecar; set STATE_DIRECTORY to a writable directory");
+    tracing::warn!(%error, file = %file.display(), "cannot save which process has each session, so no successor can take over from this sidecar; set STATE_DIRECTORY to a writable directory");
 }
 
 /// Keeps the file up to date until the worker incarnation ends.
