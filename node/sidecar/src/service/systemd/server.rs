@@ -52,7 +52,7 @@ pub(super) fn needed_user(
         return Ok(None);
     }
     if let Some(path) = options.worker.strip_prefix("unix:")
-        && processes::acceptors(&stateful_owners(&unix_listeners(path))).len() > 1
+        && processes::acceptors(&processes::owners(&unix_listeners(path), &[])).len() > 1
     {
         return Err(usage(&format!(
             "nothing was changed. Several processes listen on {port}, and the sidecar can keep each session in one only behind a TCP port: \
@@ -63,7 +63,7 @@ pub(super) fn needed_user(
     let mut by_address = port
         .sockets_by_address()
         .into_iter()
-        .map(|sockets| stateful_owners(&sockets));
+        .map(|sockets| processes::owners(&sockets, &[]));
     let Some(owners) = by_address.find(|owners| owners.len() > 1) else {
         return Ok(None);
     };
@@ -93,13 +93,6 @@ pub(super) fn needed_user(
         user.name
     ));
     Ok(Some(user))
-}
-
-/// The processes that have these sockets, and may keep a session's state. Those of nginx only forward, and each reload replaces them.
-fn stateful_owners(sockets: &BTreeSet<u64>) -> Vec<u32> {
-    let mut owners = processes::owners(sockets, &[]);
-    owners.retain(|pid| !platform::command_line(*pid).starts_with(b"nginx: "));
-    owners
 }
 
 /// The inodes of the listening Unix sockets with this path. See proc_net(5).

@@ -71,7 +71,7 @@ impl Owners {
     }
 }
 
-/// The visible processes that have one of these sockets open, sorted. `known` are the previous owners: all processes
+/// The visible processes that have one of these sockets open, sorted, without those of a reverse proxy. `known` are the previous owners: all processes
 /// are scanned only if none of them or their children is left.
 pub(crate) fn owners(sockets: &BTreeSet<u64>, known: &[u32]) -> Vec<u32> {
     if let Some(network) = simulated::network() {
@@ -87,9 +87,17 @@ pub(crate) fn owners(sockets: &BTreeSet<u64>, known: &[u32]) -> Vec<u32> {
             .filter(|pid| has_socket(*pid, sockets))
             .collect();
     }
+    owners.retain(|pid| !is_reverse_proxy(&platform::command_line(*pid)));
     owners.sort_unstable();
     owners.dedup();
     owners
+}
+
+/// Whether this is the command line of nginx or Apache. They replace their processes at will, and leave the state to a server behind them.
+fn is_reverse_proxy(command_line: &[u8]) -> bool {
+    let program = command_line.split(|byte| b"\0 ".contains(byte)).next();
+    let name = program.and_then(|path| path.rsplit(|byte| *byte == b'/').next());
+    matches!(name, Some(b"nginx:" | b"apache2" | b"httpd"))
 }
 
 /// The server's processes that accept connections. A parent usually leaves that to its children. Its grandchildren have merely
@@ -219,6 +227,21 @@ mod tests {
         let _accepted = listener.accept().await.unwrap();
         assert_eq!(accepted_by(&stream, &owners), Some(me));
         assert_eq!(accepted_by(&stream, &[]), None);
+    }
+
+    #[test]
+    fn c_rsm_7e_reverse_proxies_are_recognized_by_their_program() {
+        for (command_line, expected) in [
+            ("nginx: worker process\0\0", true),
+            ("/usr/sbin/apache2\0-k\0start\0", true),
+            ("httpd\0-DFOREGROUND\0", true),
+            ("/usr/bin/python3\0/srv/httpd\0", false),
+            ("/srv/apache2/bin/gunicorn\0", false),
+            ("", false),
+        ] {
+            let found = is_reverse_proxy(command_line.as_bytes());
+            assert_eq!(found, expected, "{command_line:?}");
+        }
     }
 
     #[tokio::test]
