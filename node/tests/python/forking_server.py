@@ -5,6 +5,7 @@ The arguments are `defer` or `plain`, and the address. With `defer`, a process a
 """
 
 import collections
+import contextlib
 import ctypes
 import http.server
 import os
@@ -45,6 +46,7 @@ for _ in range(4):
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         while True:
             connection, client = server.get_request()
-            server.process_request(connection, client)
+            with connection, contextlib.suppress(OSError):
+                server.process_request(connection, client)
 print("forked", flush=True)
 signal.pause()

@@ -11,6 +11,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 pub struct Stream(pub(super) Arc<Shared>);
 
 impl Stream {
+    /// Whether the peer has closed the tunnel, or it has failed. Received bytes may still be unread.
+    pub fn has_ended(&self) -> bool {
+        error(&self.0.state.lock()).is_some()
+    }
+
     /// Runs an operation of the application. Outside the driver's turn, also does the driver's work or wakes it.
     fn with<T>(&self, operation: impl FnOnce(&mut State) -> T) -> T {
         let state = &mut *self.0.state.lock();

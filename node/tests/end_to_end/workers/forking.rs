@@ -11,6 +11,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::Write as _;
+use std::net::{SocketAddrV4, TcpStream};
 use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
@@ -126,9 +128,12 @@ fn c_rsm_7e_sessions_stay_in_one_process_of_a_server_that_defers_accepts() {
     let Some((server, _sidecar)) = Server::forking("deferring", "defer") else {
         return;
     };
-    for _ in 0..4 {
-        server.assert_continues(&server.call("/", None));
-    }
+    // Each session's search blocks processes that the others need.
+    thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| server.assert_continues(&server.call("/", None)));
+        }
+    });
 }
 
 #[test]
@@ -140,21 +145,21 @@ fn c_rsm_7e_sessions_that_open_while_all_processes_are_busy_stay_in_theirs() {
     let marks = shared().data().join("all-busy-marks");
     fs::create_dir(&marks).expect("a new directory");
     let release = marks.join("release");
-    let block = format!("/block{}", release.display());
-    let port = server.address.rsplit(':').next().expect("a port");
-    let listener = format!(
-        ":{:04X} 00000000:0000 0A",
-        port.parse::<u16>().expect("a port")
-    );
+    let block = format!("GET /block{} HTTP/1.0\r\n\r\n", release.display());
+    let address: SocketAddrV4 = server.address.parse().expect("an IPv4 address");
+    let ip = u32::from_ne_bytes(address.ip().octets());
+    let listener = format!("{ip:08X}:{:04X} 00000000:0000 0A", address.port());
     let backlog = || {
         let table = fs::read_to_string("/proc/net/tcp").ok()?;
         let queues = table.split_once(&listener)?.1.split_whitespace().next()?;
         u32::from_str_radix(queues.split_once(':')?.1, 16).ok()
     };
     thread::scope(|scope| {
-        for _ in 0..4 {
-            scope.spawn(|| exchange(&server.address, "GET", &block, &[]));
-        }
+        let _blocking = [(); 4].map(|()| {
+            let mut connection = TcpStream::connect(address).expect("connected");
+            connection.write_all(block.as_bytes()).expect("written");
+            connection
+        });
         let are_busy = wait::within(WITHIN, || {
             (fs::read_dir(&marks).ok()?.count() == 4).then_some(())
         });

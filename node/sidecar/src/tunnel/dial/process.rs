@@ -28,6 +28,9 @@ const FOUND_WITHIN: Duration = Duration::from_millis(100);
 /// The delays between lookups of a connection's process.
 const POLL: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(20));
 
+const CANCELLED: &str = "the call was cancelled";
+const NOT_ACCEPTING: &str = "several processes share the worker's port, and the one that owns the session does not accept connections";
+
 /// A connection to the worker.
 pub(crate) enum WorkerConnection {
     /// It may get the request.
@@ -39,9 +42,11 @@ pub(crate) enum WorkerConnection {
 /// The state of a connection at the worker.
 enum Acceptor {
     Process(u32),
+    /// A process has it that is new, or was forked for it.
+    Other,
     /// It is in the listener's backlog.
     Queued,
-    /// No known process has it, or the system doesn't show that.
+    /// It is closed, or the system doesn't show its state.
     Unknown,
 }
 
@@ -73,36 +78,41 @@ pub(super) async fn confirm(
     let mut deadline = None;
     loop {
         let mut poll = POLL;
-        while target::tcp(&stream).is_some_and(processes::is_queued) {
+        while target::tcp(&stream).is_some_and(processes::is_queued) && !node.has_ended() {
             tokio::select! {
                 byte = node.read_u8(), if first_byte.is_none() => {
                     first_byte = byte.ok().filter(|_| attempt.is_none_or(Attempt::begin));
-                    let byte = first_byte.ok_or("the call was cancelled")?;
-                    stream.write_u8(byte).await.map_err(of_worker)?;
+                    stream.write_u8(first_byte.ok_or(CANCELLED)?).await.map_err(of_worker)?;
                     poll = POLL;
                 }
                 () = sleep(poll.next_delay()) => {}
             }
         }
+        if node.has_ended() {
+            return Err(CANCELLED.to_owned());
+        }
         let deadline = *deadline.get_or_insert(clock::now() + timeouts::PROCESS_WAIT);
-        // Each round is short, because its other connections block processes that serve one at a time.
-        let round =
+        let selected =
             clock::within(timeouts::DIAL, select(incarnation, id, stream, first_byte)).await;
         if !incarnation.is_open(id) {
             return Err("the session has ended".to_owned());
         }
-        stream = match round {
+        stream = match selected {
             Some(Ok(WorkerConnection::Ready(stream))) => {
                 return Ok((stream, first_byte.is_some().into()));
             }
             Some(Ok(WorkerConnection::Queued(stream, _))) => stream,
             _ if clock::now() >= deadline => return Err(NOT_ACCEPTING.to_owned()),
-            _ => dial_any(incarnation, &incarnation.processes(id).0, first_byte).await?,
+            _ => {
+                let (processes, _) = incarnation.processes(id);
+                let dial = dial_any(incarnation, &processes, first_byte);
+                clock::within(timeouts::DIAL, dial)
+                    .await
+                    .ok_or(NOT_ACCEPTING)??
+            }
         };
     }
 }
-
-const NOT_ACCEPTING: &str = "several processes share the worker's port, and the one that owns the session does not accept connections";
 
 /// Keeps `stream` if the session's process accepts it, and otherwise dials until that one does.
 async fn select(
@@ -118,10 +128,25 @@ async fn select(
             return Ok(WorkerConnection::Ready(stream));
         };
         let (processes, wanted) = incarnation.processes(id);
-        let is_right = match acceptor(socket, &processes, others.is_empty()).await {
+        // If only one process seems to accept and it is alive, a connection that can't be traced is its own or its child's.
+        let is_plausible = |wanted| {
+            let sockets = incarnation.worker.identity.sockets();
+            !incarnation.has_several_acceptors()
+                && sockets.is_some_and(|sockets| processes::has_socket(wanted, sockets))
+        };
+        let is_right = match acceptor(socket, &processes).await {
             Acceptor::Process(process) => incarnation.settle(id, process) == process,
-            Acceptor::Queued => return Ok(WorkerConnection::Queued(stream, id)),
-            Acceptor::Unknown => wanted.is_none() || !incarnation.has_several_acceptors(),
+            Acceptor::Queued if others.is_empty() => {
+                return Ok(WorkerConnection::Queued(stream, id));
+            }
+            // The session's process may be busy, or blocked by another session's search, which in turn waits for one of ours.
+            Acceptor::Queued => {
+                others.clear();
+                continue;
+            }
+            Acceptor::Other | Acceptor::Unknown if wanted.is_none_or(is_plausible) => true,
+            Acceptor::Other => false,
+            Acceptor::Unknown => continue,
         };
         if is_right {
             return Ok(WorkerConnection::Ready(stream));
@@ -133,30 +158,25 @@ async fn select(
     Err(NOT_ACCEPTING.to_owned())
 }
 
-/// Waits for one of `among` to accept a connection. Returns [`Acceptor::Queued`] only with `may_stay_queued`.
-async fn acceptor(stream: &TcpStream, among: &[u32], may_stay_queued: bool) -> Acceptor {
+/// Waits briefly for one of `among` to accept a connection.
+async fn acceptor(stream: &TcpStream, among: &[u32]) -> Acceptor {
     let mut poll = POLL;
-    let mut queued = Duration::ZERO;
-    let mut unknown = Duration::ZERO;
+    let mut waited = Duration::ZERO;
     loop {
-        // In this order, a connection that is accepted between the two lookups doesn't count as unknown.
-        let is_queued = processes::is_queued(stream);
-        if !is_queued && let Some(process) = processes::accepted_by(stream, among) {
+        // In this order, a connection that is accepted between two lookups doesn't count as unknown.
+        if processes::is_queued(stream) {
+            if waited >= QUEUED_WITHIN {
+                return Acceptor::Queued;
+            }
+        } else if let Some(process) = processes::accepted_by(stream, among) {
             return Acceptor::Process(process);
-        }
-        if is_queued && may_stay_queued && queued >= QUEUED_WITHIN {
-            return Acceptor::Queued;
-        }
-        if unknown >= FOUND_WITHIN {
-            return Acceptor::Unknown;
+        } else if waited >= FOUND_WITHIN {
+            return processes::accepted_socket(stream)
+                .map_or(Acceptor::Unknown, |_| Acceptor::Other);
         }
         let delay = poll.next_delay();
         sleep(delay).await;
-        if is_queued {
-            queued += delay;
-        } else {
-            unknown += delay;
-        }
+        waited += delay;
     }
 }
 
