@@ -28,6 +28,9 @@ const FOUND_WITHIN: Duration = Duration::from_millis(100);
 /// The delays between lookups of a connection's process.
 const POLL: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(20));
 
+/// The delays while a connection is queued. A process that serves one at a time is idle from its accept to the next lookup.
+const QUEUE_POLL: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(4));
+
 const CANCELLED: &str = "the call was cancelled";
 const NOT_ACCEPTING: &str = "several processes share the worker's port, and the one that owns the session does not accept connections";
 
@@ -77,13 +80,13 @@ pub(super) async fn confirm(
     let mut first_byte = None;
     let mut deadline = None;
     loop {
-        let mut poll = POLL;
+        let mut poll = QUEUE_POLL;
         while target::tcp(&stream).is_some_and(processes::is_queued) && !node.has_ended() {
             tokio::select! {
                 byte = node.read_u8(), if first_byte.is_none() => {
                     first_byte = byte.ok().filter(|_| attempt.is_none_or(Attempt::begin));
                     stream.write_u8(first_byte.ok_or(CANCELLED)?).await.map_err(of_worker)?;
-                    poll = POLL;
+                    poll = QUEUE_POLL;
                 }
                 () = sleep(poll.next_delay()) => {}
             }
