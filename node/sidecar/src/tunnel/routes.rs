@@ -57,6 +57,17 @@ pub(crate) struct Route {
     pub(crate) handshake: Duration,
 }
 
+/// The link that a resume replaces, with its address.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Replaced<'a> {
+    /// It is unresponsive. If its address is a relay's, that follows the other working ones.
+    Suspect(&'a str),
+    /// It was closed. Its address is second at the latest: it may be a proxy that restarts, while a firewall drops the others.
+    Closed(&'a str),
+    /// It works, and is a detour.
+    Detour,
+}
+
 /// The shortest dial time in a series of measurements, and the times of the first and the last of them.
 #[derive(Clone, Copy, Debug)]
 struct Measured {
@@ -115,13 +126,12 @@ impl Routes {
         self.with_head_starts(now, node, order)
     }
 
-    /// The routes to try for a resume, which never tries an unmeasured relay first. A relay at `avoid` follows the
-    /// other working addresses.
+    /// The routes to try for a resume, which never tries an unmeasured relay first.
     pub(crate) fn order_for_resume(
         &self,
         now: Duration,
         named: &[String],
-        avoid: Option<&str>,
+        replaced: Replaced<'_>,
     ) -> Vec<Route> {
         let (mut order, good) = self.addresses(now, named);
         let node = named.first().map_or("", String::as_str);
@@ -129,7 +139,15 @@ impl Routes {
         if let Some(better) = better.filter(|at| self.took(now, node, &order[*at]).is_some()) {
             order[..=better].rotate_right(1);
         }
-        order[..good].sort_by_key(|address| address != node && Some(address.as_str()) == avoid);
+        match replaced {
+            Replaced::Suspect(old) => {
+                order[..good].sort_by_key(|address| address != node && address == old);
+            }
+            Replaced::Closed(old) if self.leaving.iter().all(|address| address != old) => {
+                order[good.min(1)..].sort_by_key(|address| address != old);
+            }
+            Replaced::Closed(_) | Replaced::Detour => {}
+        }
         self.with_head_starts(now, node, order)
     }
 
@@ -302,6 +320,19 @@ mod tests {
         assert_eq!(order(&mut routes, again + 2 * AVOID_FOR, &named)[0], "n1:1");
         routes.reached("n1:1");
         assert_eq!(order(&mut routes, AT, &named)[0], "n1:1");
+    }
+
+    #[test]
+    fn resume_tries_a_restarted_proxy_second_at_the_latest() {
+        let named = ["n1:1", "n2:1", "n3:1", "proxy:1"].map(str::to_owned);
+        for (failed, expected) in [(0..0, 1), (3..4, 1), (0..3, 0), (0..4, 0)] {
+            let mut routes = Routes::default();
+            for address in &named[failed.clone()] {
+                routes.failed(AT, address);
+            }
+            let order = routes.order_for_resume(AT, &named, Replaced::Closed("proxy:1"));
+            assert_eq!(order[expected].address, "proxy:1", "{failed:?}");
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use super::{Status, TunnelRequest, connect, reach};
 use crate::incarnation::WorkerIncarnation;
 use crate::timeouts;
 use crate::tunnel::links::NodeLink;
-use crate::tunnel::routes::Route;
+use crate::tunnel::routes::{Replaced, Route};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use pontoon_net::clock;
@@ -74,15 +74,16 @@ struct FailedRound {
 
 impl Redial<'_> {
     pub(super) async fn run(self) -> Redialed {
-        let avoid = match self.reason {
-            Reason::Unresponsive(_) | Reason::Requested => Some(&*self.current),
-            Reason::Closed(_) | Reason::Detour => None,
+        let replaced = match self.reason {
+            Reason::Unresponsive(_) | Reason::Requested => Replaced::Suspect(&self.current),
+            Reason::Closed(_) => Replaced::Closed(&self.current),
+            Reason::Detour => Replaced::Detour,
         };
         let routes = || {
             self.incarnation.routes().order_for_resume(
                 self.incarnation.age(),
                 &self.order.urls,
-                avoid,
+                replaced,
             )
         };
         match self.reason {
