@@ -154,7 +154,7 @@ def compare(deployment: Deployment, server: Server, keys: dict[str, str]) -> lis
 def run(deployment: Deployment, server: Server) -> None:
     deployment.operate("pontoon publish llm --api openai --models auto --slots 1")
     create = "pontoon key create --tenant default -o json"
-    flags = {"owner": "", "inference": "--allow inference"}
+    flags = {"owner": "--manage", "inference": "--allow inference"}
     keys = {kind: json.loads(shell(f"{create} {flag}", deployment.base))["secret"] for kind, flag in flags.items()}
     script = f"{server.command}\npontoon sidecar --worker 127.0.0.1:{PORT} -- $command"
     differences = []
