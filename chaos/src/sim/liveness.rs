@@ -24,6 +24,9 @@ const RELAY_LINGER: Duration = secs(60);
 /// until that session ends, which `capacity` causes unless it is dormant.
 const VANISHED_CLIENT_KEPT: Duration = secs(135);
 
+/// How much longer a strict pin keeps such a connection without its calls (C-LSN-4g): TCP retransmits the PING for 925 s instead of 120 s.
+const STRICT_PIN_EXTRA: Duration = secs(925 - 120);
+
 /// The timeout of a call that takes a slot. It is longer than the version's `--wait`.
 const CALL_TIMEOUT: Duration = secs(4);
 
@@ -41,6 +44,8 @@ pub(super) struct VanishedClients {
     addresses: Vec<SocketAddr>,
     /// The time by which their calls must have ended.
     pub(super) excused_until: Duration,
+    /// They may have called a version with `--pin strict`.
+    pub(super) has_strict_pins: bool,
 }
 
 impl VanishedClients {
@@ -49,11 +54,13 @@ impl VanishedClients {
         self.excused_until = now + VANISHED_CLIENT_KEPT;
     }
 
-    /// How many of these connections a node may keep for dormant sessions, which no open can preempt (C-LSN-4d, K-ATT-9).
+    /// How many of these connections a node may keep for strict pins, or for dormant sessions, which no open can preempt (C-LSN-4d, K-ATT-9).
     fn kept_by(&self, node: &Node) -> u64 {
         let regions = node.groups().map(|groups| groups.regions());
         let mut directories = regions.iter().flatten().map(|(_, group)| group.state());
-        if !directories.any(|directory| directory.dormant_sessions().next().is_some()) {
+        let has_dormant =
+            directories.any(|directory| directory.dormant_sessions().next().is_some());
+        if !has_dormant && !self.has_strict_pins {
             return 0;
         }
         let address = node.address("client");
@@ -228,10 +235,10 @@ async fn fill(
 /// Checks that the nodes have no connections, calls or tunnels, and then that they relay only idle links. Vanished clients
 /// extend the time limit.
 pub(super) async fn check_idle(world: &World, nodes: &[Node], vanished: &VanishedClients) {
-    let has_no_work = async |excuses_dormant: bool| {
+    let has_no_work = async |excuses_kept: bool| {
         for node in nodes {
             let mut values = gauges(node, IDLE_GAUGES).await?;
-            if excuses_dormant {
+            if excuses_kept {
                 let [connections, ..] = &mut values;
                 *connections = connections.saturating_sub(vanished.kept_by(node));
             }
@@ -245,10 +252,15 @@ pub(super) async fn check_idle(world: &World, nodes: &[Node], vanished: &Vanishe
     };
     let until = vanished.excused_until;
     eventually(world, "idle", until, async || has_no_work(true).await).await;
-    // This limit ends before TCP's own of 15 minutes, so the end of the session must close the connection.
     if !vanished.addresses.is_empty() {
+        // Without a strict pin, the end of the session must close the connection, before TCP does after 15 minutes.
+        let kept = if vanished.has_strict_pins {
+            STRICT_PIN_EXTRA
+        } else {
+            KEPT
+        };
         let probe = async || has_no_work(false).await;
-        eventually(world, "idle", until + KEPT, probe).await;
+        eventually(world, "idle", until + kept, probe).await;
     }
 
     let relays_only_idle_links = async || {
@@ -350,21 +362,20 @@ mod tests {
     }
 
     #[test]
-    fn dormant_session_excuses_only_a_vanished_client_and_only_until_it_ends() {
-        for (window, is_recorded, check) in [
-            ("2s", true, None),
-            ("2s", false, Some("idle")),
-            ("1h", true, Some("idle")),
+    fn dormant_session_or_strict_pin_excuses_only_a_vanished_client_and_only_for_a_time() {
+        for (window, pin, is_recorded, has_strict_pins, check) in [
+            ("2s", "connection", true, false, None),
+            ("2s", "connection", false, false, Some("idle")),
+            ("1h", "connection", true, false, Some("idle")),
+            ("2s", "strict", true, true, None),
+            ("2s", "strict", true, false, Some("idle")),
+            ("2s", "strict", false, true, Some("idle")),
         ] {
             let failed = failed_check(async |world| {
                 let network = world.sim.network();
                 let cluster = Cluster::start(&world.sim, &[("n1", "a")]).await;
-                let function = Function::create(
-                    &cluster,
-                    "load",
-                    &["--window", window, "--pin", "connection"],
-                )
-                .await;
+                let function =
+                    Function::create(&cluster, "load", &["--window", window, "--pin", pin]).await;
                 let sidecar = Sidecar::attach(&cluster, &function, "w1", "a", &[]).await;
                 let nodes = cluster.nodes();
                 let connection = Client::new(&world.sim).connect(&nodes[0]).await;
@@ -380,12 +391,17 @@ mod tests {
                 network.set_isolated(sidecar.worker.machine().ip(), true);
                 let mut vanished = VanishedClients::default();
                 vanished.record(address, world.now());
+                vanished.has_strict_pins = has_strict_pins;
                 if !is_recorded {
                     vanished.addresses.clear();
                 }
                 check_idle(world, &nodes, &vanished).await;
             });
-            assert_eq!(failed.as_deref(), check, "{window}, {is_recorded}");
+            assert_eq!(
+                failed.as_deref(),
+                check,
+                "{window}, {pin}, {is_recorded}, {has_strict_pins}"
+            );
         }
     }
 }

@@ -258,7 +258,9 @@ impl Run {
         }
 
         liveness::check_groups(world, "liveness", &self.nodes).await;
-        let vanished = self.nemesis.borrow().vanished_clients.clone();
+        let mut vanished = self.nemesis.borrow().vanished_clients.clone();
+        // The version with sessions has the default pin.
+        vanished.has_strict_pins = true;
         liveness::check_capacity(world, deployment, clients, vanished.excused_until).await;
         self.nemesis.borrow_mut().stop_stateless_sidecars();
         liveness::check_idle(world, &self.nodes, &vanished).await;
