@@ -14,7 +14,7 @@ use crate::timeouts;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long an address that could not be reached is tried last. A longer time would cost detours after a node's
+/// How long an address that could not be reached is tried after the others. A longer time would cost detours after a node's
 /// restart; a shorter one would delay more tunnels where only a load balancer can be reached.
 const AVOID_FOR: Duration = Duration::from_secs(60);
 
@@ -62,7 +62,8 @@ pub(crate) struct Route {
 pub(crate) enum Replaced<'a> {
     /// It is unresponsive. If its address is a relay's, that follows the other working ones.
     Suspect(&'a str),
-    /// It was closed. Its address is second at the latest: it may be a proxy that restarts, while a firewall drops the others.
+    /// It was closed. Unless its node is leaving, its address is second at the latest: it may be a proxy that restarts, while a
+    /// firewall drops the others.
     Closed(&'a str),
     /// It works, and is a detour.
     Detour,
