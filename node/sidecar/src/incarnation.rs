@@ -123,8 +123,8 @@ pub(super) struct State {
     pub(super) tickets: BTreeSet<String>,
     /// The worker's identity as of the last health check.
     identity: Identity,
-    /// The parent of the worker's processes has accepted a connection itself.
-    parent_accepts: bool,
+    /// A process has accepted a connection that is not a presumed acceptor, such as their parent.
+    other_accepts: bool,
     /// Speculative calls, which arrive through another node than their entry node.
     attempts: Attempts,
     /// The relation to a predecessor, until the first welcome.
@@ -226,7 +226,7 @@ impl WorkerIncarnation {
     pub(super) fn processes(&self, id: RequestId) -> (Vec<u32>, Option<u32>) {
         let state = self.lock();
         let of = state.held.get(&id).and_then(|held| held.process);
-        (state.identity.candidates(), of)
+        (state.identity.owners().to_vec(), of)
     }
 
     /// Whether a session has not ended, and its worker is alive.
@@ -238,7 +238,7 @@ impl WorkerIncarnation {
     /// Whether several processes are known to accept connections.
     pub(super) fn has_several_acceptors(&self) -> bool {
         let state = self.lock();
-        state.parent_accepts || state.identity.acceptors().len() > 1
+        state.other_accepts || state.identity.acceptors().len() > 1
     }
 
     /// Records a session's connection to the worker, and returns whether it is the first.
@@ -254,7 +254,7 @@ impl WorkerIncarnation {
     /// recorded.
     pub(super) fn settle(&self, id: RequestId, process: u32) -> u32 {
         let mut state = self.lock();
-        state.parent_accepts |= !state.identity.acceptors().contains(&process);
+        state.other_accepts |= !state.identity.acceptors().contains(&process);
         let Some(held) = state.held.get_mut(&id) else {
             return process;
         };
@@ -268,13 +268,12 @@ impl WorkerIncarnation {
     /// another process would serve them without their state. Returns the cause of death if the only process has exited.
     /// If a process that was taken for the only one exits, the sessions whose process is unknown end too.
     pub(super) fn follow_processes(self: &Arc<Self>, identity: &Identity) -> Option<String> {
-        let now = identity.acceptors();
-        let candidates = identity.candidates();
+        let owners = identity.owners();
         let mut state = self.lock();
         let before = std::mem::replace(&mut state.identity, identity.clone());
-        let verdict = before.judge(Platform::current(), Observation::Acceptors(now));
+        let verdict = before.judge(Platform::current(), Observation::Owners(owners));
         let process = |id: &RequestId| state.held.get(id).and_then(|held| held.process);
-        let is_alive = |id: &RequestId| process(id).map(|process| candidates.contains(&process));
+        let is_alive = |id: &RequestId| process(id).map(|process| owners.contains(&process));
         // A session in a process that remains shows that the other one was not the only acceptor, but perhaps a helper.
         if let Verdict::Exited(only) = verdict
             && !state.held.is_empty()
@@ -299,7 +298,7 @@ impl WorkerIncarnation {
 
     /// Keeps each inherited session in the process that has its state, and ends the others (K-ATT-8d).
     fn inherit_processes(self: &Arc<Self>, state: &mut State) {
-        let saved = process_record::load(&self.settings, state.identity.candidates());
+        let saved = process_record::load(&self.settings, state.identity.owners());
         let mut lost = Vec::new();
         for (id, _, fence) in state.slots.sessions() {
             match saved.get(&id) {

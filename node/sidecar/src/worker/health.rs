@@ -434,8 +434,14 @@ impl Probe {
         self.last_received.note();
         let identity = &mut self.found.identity;
         let is_first = *identity == Identity::Port;
-        let owners = self.owners.update(sockets.as_ref(), is_first).await;
+        let has_responded = !self.found.is_assumed.load(Ordering::Relaxed);
+        let owners = self
+            .owners
+            .update(sockets.as_ref(), is_first, has_responded);
+        let owners = owners.await;
         *identity = identity.updated(Platform::current(), sockets, owners);
+        let is_single = self.owners.is_single();
+        self.found.is_single.store(is_single, Ordering::Relaxed);
         WorkerState::Alive { serving }
     }
 

@@ -1,4 +1,4 @@
-//! Servers with several processes, which are busy, defer their accepts, or lose their sidecar.
+//! Servers with several processes, which are busy, defer their accepts, start more processes, or lose their sidecar.
 
 use super::ordinary::{listens, serve, told};
 use super::shared;
@@ -9,7 +9,7 @@ use crate::support::wait;
 use crate::support::worker::{Function, Sidecar, attached};
 use rustix::process::Signal;
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Write as _;
 use std::net::{SocketAddrV4, TcpStream};
@@ -56,15 +56,19 @@ impl Server {
     }
 
     fn sidecar(&self, number: u32) -> Process {
+        self.sidecar_with(number, &["--health", "http:/health"])
+    }
+
+    fn sidecar_with(&self, number: u32, arguments: &[&str]) -> Process {
         let cluster = shared();
         let key = &self.function.worker_key;
         let mut command = Sidecar::command(cluster, self.name, "us-east", &self.address, key);
         command
-            .args(["--health", "http:/health"])
+            .args(arguments)
             .env("STATE_DIRECTORY", &self.state_directory);
         let name = format!("{}-sidecar-{number}", self.name);
         let sidecar = Process::start(&name, &cluster.data().join("logs"), &mut command);
-        wait::until(WITHIN, "the sidecar attaches", || {
+        wait::until(2 * WITHIN, "the sidecar attaches", || {
             let output = sidecar.output();
             output.contains("attached to a node").then_some(())
         });
@@ -173,6 +177,77 @@ fn c_rsm_7e_sessions_that_open_while_all_processes_are_busy_stay_in_theirs() {
             server.assert_continues(&first);
         }
     });
+}
+
+#[test]
+fn c_rsm_7e_sessions_stay_in_their_processes_while_new_ones_start() {
+    let _logs = shared().logs_on_panic();
+    let command = ["gunicorn", "--workers", "1", "apps:wsgi", "--bind"];
+    let Some(server) = Server::start("growing", &command) else {
+        return;
+    };
+    let await_forks = |forks: usize| {
+        wait::until(WITHIN, "gunicorn has forked", || {
+            (server.process.output().matches("Booting worker").count() == forks).then_some(())
+        });
+    };
+    await_forks(1);
+    let _sidecar = server.sidecar(0);
+    let first = server.call("/", None);
+    let mut counts = 2..;
+    let mut seen = BTreeSet::from([told(&first)["process"].as_u64()]);
+    // Each process gets its first connections before a health check has counted it, unless one falls into that moment.
+    for forks in 2..=4 {
+        server.process.signal(Signal::TTIN);
+        await_forks(forks);
+        wait::until(WITHIN, "the new process has a session", || {
+            let count = server.count(first.header("nvcf-reqid"));
+            assert_eq!(count.as_u64(), counts.next());
+            let opened = [(); 12].map(|()| server.call("/", None));
+            let is_new = |first: &&Answer| seen.insert(told(first)["process"].as_u64());
+            for first in opened.iter().filter(is_new) {
+                server.assert_continues(first);
+            }
+            (seen.len() == forks).then_some(())
+        });
+    }
+}
+
+#[test]
+fn c_rsm_7e_sessions_stay_in_one_process_of_a_server_that_forks_after_a_slow_start() {
+    let _logs = shared().logs_on_panic();
+    let Some(server) = Server::start("late-fork", &["forking_server", "late"]) else {
+        return;
+    };
+    // The default check passes without a response, after 15 s.
+    let _sidecar = server.sidecar_with(0, &[]);
+    let opens = thread::scope(|scope| {
+        let opens = [(); 4].map(|()| scope.spawn(|| server.call("/", None)));
+        // Longer than a dial waits for a process.
+        wait::emulate_delay(Duration::from_millis(500));
+        server.process.signal(Signal::USR1);
+        opens.map(|open| open.join().expect("a response"))
+    });
+    for first in opens {
+        server.assert_continues(&first);
+        server.assert_continues(&server.call("/", None));
+    }
+}
+
+#[test]
+fn c_rsm_7e_session_continues_on_a_server_that_forks_for_each_connection() {
+    let _logs = shared().logs_on_panic();
+    let Some((server, _sidecar)) = Server::forking("forks-each", "each") else {
+        return;
+    };
+    for _ in 0..4 {
+        let first = server.call("/", None);
+        assert_eq!(told(&first)["count"], 1);
+        // Each child begins with the memory of its parent.
+        for _ in 0..5 {
+            assert_eq!(server.count(first.header("nvcf-reqid")), 1);
+        }
+    }
 }
 
 #[test]

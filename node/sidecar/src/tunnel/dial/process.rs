@@ -31,6 +31,9 @@ const POLL: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_mill
 /// The delays while a connection is queued. A process that serves one at a time is idle from its accept to the next lookup.
 const QUEUE_POLL: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(4));
 
+/// If more connections in a row than this go to processes that started after the previous one, the server forks for each connection.
+const NEW_IN_A_ROW: u32 = 2;
+
 const CANCELLED: &str = "the call was cancelled";
 const NOT_ACCEPTING: &str = "several processes share the worker's port, and the one that owns the session does not accept connections";
 
@@ -38,19 +41,33 @@ const NOT_ACCEPTING: &str = "several processes share the worker's port, and the 
 pub(crate) enum WorkerConnection {
     /// It may get the request.
     Ready(Connection),
-    /// No process had accepted it, so it needs [`confirm`] for this session.
-    Queued(Connection, RequestId),
+    /// No process had accepted it, so it needs [`confirm`].
+    Queued(Connection, Box<Search>),
 }
 
 /// The state of a connection at the worker.
 enum Acceptor {
-    Process(u32),
-    /// A process has it that is new, or was forked for it.
+    /// One of the listed processes has it.
+    Listed(u32),
+    /// An unlisted child has it. Either that has started since the processes were counted, or it was forked for this connection.
+    New(u32),
+    /// A process outside the server's family has it.
     Other,
     /// It is in the listener's backlog.
     Queued,
     /// It is closed, or the system doesn't show its state.
     Unknown,
+}
+
+/// The search for a connection to a session's process.
+pub(crate) struct Search {
+    pub(super) id: RequestId,
+    /// The processes that were known before the latest dial, so none of them was forked for its connection.
+    processes: Vec<u32>,
+    /// The number of consecutive connections that were [`Acceptor::New`].
+    new_in_a_row: u32,
+    /// The request's first byte, once it has been read. Each further connection gets it too.
+    first_byte: Option<u8>,
 }
 
 /// Connects to the main port. The caller applies the timeout.
@@ -59,11 +76,24 @@ pub(super) async fn dial(
     session: Option<RequestId>,
     processes: &[u32],
 ) -> Result<WorkerConnection, String> {
-    let stream = dial_any(incarnation, processes, None).await?;
-    match session {
-        Some(id) if processes.len() > 1 => Box::pin(select(incarnation, id, stream, None)).await,
-        _ => Ok(WorkerConnection::Ready(stream)),
-    }
+    let Some(id) = session.filter(|_| incarnation.worker.may_share_port(processes)) else {
+        let stream = dial_any(incarnation, processes).await?;
+        return Ok(WorkerConnection::Ready(stream));
+    };
+    let mut search = Box::new(Search {
+        id,
+        processes: Vec::new(),
+        new_in_a_row: 0,
+        first_byte: None,
+    });
+    let selected = Box::pin(async {
+        let stream = search.dial(incarnation).await?;
+        search.select(incarnation, stream).await
+    });
+    Ok(match selected.await? {
+        Selected::Right(stream) => WorkerConnection::Ready(stream),
+        Selected::Queued(stream) => WorkerConnection::Queued(stream, search),
+    })
 }
 
 /// Waits until a queued connection is accepted, and replaces it if the wrong process has it. Also returns how many bytes it has forwarded.
@@ -72,20 +102,19 @@ pub(super) async fn dial(
 /// first byte, on which no server can act.
 pub(super) async fn confirm(
     incarnation: &WorkerIncarnation,
-    id: RequestId,
+    mut search: Box<Search>,
     mut stream: Connection,
     node: &mut link::Stream,
     attempt: Option<&Attempt>,
 ) -> Result<(Connection, u64), String> {
-    let mut first_byte = None;
     let mut deadline = None;
     loop {
         let mut poll = QUEUE_POLL;
         while target::tcp(&stream).is_some_and(processes::is_queued) && !node.has_ended() {
             tokio::select! {
-                byte = node.read_u8(), if first_byte.is_none() => {
-                    first_byte = byte.ok().filter(|_| attempt.is_none_or(Attempt::begin));
-                    stream.write_u8(first_byte.ok_or(CANCELLED)?).await.map_err(of_worker)?;
+                byte = node.read_u8(), if search.first_byte.is_none() => {
+                    search.first_byte = byte.ok().filter(|_| attempt.is_none_or(Attempt::begin));
+                    stream.write_u8(search.first_byte.ok_or(CANCELLED)?).await.map_err(of_worker)?;
                     poll = QUEUE_POLL;
                 }
                 () = sleep(poll.next_delay()) => {}
@@ -95,70 +124,96 @@ pub(super) async fn confirm(
             return Err(CANCELLED.to_owned());
         }
         let deadline = *deadline.get_or_insert(clock::now() + timeouts::PROCESS_WAIT);
-        let selected =
-            clock::within(timeouts::DIAL, select(incarnation, id, stream, first_byte)).await;
-        if !incarnation.is_open(id) {
+        let selected = clock::within(timeouts::DIAL, search.select(incarnation, stream)).await;
+        if !incarnation.is_open(search.id) {
             return Err("the session has ended".to_owned());
         }
         stream = match selected {
-            Some(Ok(WorkerConnection::Ready(stream))) => {
-                return Ok((stream, first_byte.is_some().into()));
+            Some(Ok(Selected::Right(stream))) => {
+                return Ok((stream, search.first_byte.is_some().into()));
             }
-            Some(Ok(WorkerConnection::Queued(stream, _))) => stream,
+            Some(Ok(Selected::Queued(stream))) => stream,
             _ if clock::now() >= deadline => return Err(NOT_ACCEPTING.to_owned()),
-            _ => {
-                let (processes, _) = incarnation.processes(id);
-                let dial = dial_any(incarnation, &processes, first_byte);
-                clock::within(timeouts::DIAL, dial)
-                    .await
-                    .ok_or(NOT_ACCEPTING)??
-            }
+            _ => clock::within(timeouts::DIAL, search.dial(incarnation))
+                .await
+                .ok_or(NOT_ACCEPTING)??,
         };
     }
 }
 
-/// Keeps `stream` if the session's process accepts it, and otherwise dials until that one does.
-async fn select(
-    incarnation: &WorkerIncarnation,
-    id: RequestId,
-    mut stream: Connection,
-    first_byte: Option<u8>,
-) -> Result<WorkerConnection, String> {
-    // The other connections stay open, so that a process that serves one at a time does not accept the next.
-    let mut others = Vec::new();
-    for attempt in 1..=timeouts::PROCESS_ATTEMPTS {
-        let Some(socket) = target::tcp(&stream) else {
-            return Ok(WorkerConnection::Ready(stream));
-        };
-        let (processes, wanted) = incarnation.processes(id);
+/// The result of [`Search::select`].
+enum Selected {
+    Right(Connection),
+    Queued(Connection),
+}
+
+impl Search {
+    /// Opens another connection.
+    async fn dial(&mut self, incarnation: &WorkerIncarnation) -> Result<Connection, String> {
+        let (counted, wanted) = incarnation.processes(self.id);
+        self.processes.extend(counted.into_iter().chain(wanted));
+        self.processes.sort_unstable();
+        self.processes.dedup();
+        let mut stream = dial_any(incarnation, &self.processes).await?;
+        if let Some(byte) = self.first_byte {
+            stream.write_u8(byte).await.map_err(of_worker)?;
+        }
+        Ok(stream)
+    }
+
+    /// Keeps `stream` if the session's process accepts it, and otherwise dials until that one does.
+    async fn select(
+        &mut self,
+        incarnation: &WorkerIncarnation,
+        mut stream: Connection,
+    ) -> Result<Selected, String> {
+        let sockets = incarnation.worker.identity.sockets();
         // If only one process seems to accept and it is alive, a connection that can't be traced is its own or its child's.
         let is_plausible = |wanted| {
-            let sockets = incarnation.worker.identity.sockets();
             !incarnation.has_several_acceptors()
                 && sockets.is_some_and(|sockets| processes::has_socket(wanted, sockets))
         };
-        let is_right = match acceptor(socket, &processes).await {
-            Acceptor::Process(process) => incarnation.settle(id, process) == process,
-            Acceptor::Queued if others.is_empty() => {
-                return Ok(WorkerConnection::Queued(stream, id));
+        // The other connections stay open, so that a process that serves one at a time does not accept the next.
+        let mut others = Vec::new();
+        for attempt in 1..=timeouts::PROCESS_ATTEMPTS {
+            let Some(socket) = target::tcp(&stream) else {
+                return Ok(Selected::Right(stream));
+            };
+            let acceptor = acceptor(socket, &self.processes).await;
+            let (_, wanted) = incarnation.processes(self.id);
+            let is_right = match acceptor {
+                Acceptor::Listed(process) => {
+                    self.new_in_a_row = 0;
+                    incarnation.settle(self.id, process) == process
+                }
+                // The search counts the processes itself, because a busy server delays the health check.
+                Acceptor::New(child) => {
+                    if let Some(sockets) = sockets {
+                        self.processes = processes::owners(sockets, &self.processes);
+                    }
+                    self.new_in_a_row += 1;
+                    let is_parent = |pid| processes::other_children(&[pid]).contains(&child);
+                    self.new_in_a_row > NEW_IN_A_ROW && wanted.is_none_or(is_parent)
+                }
+                Acceptor::Queued if others.is_empty() => return Ok(Selected::Queued(stream)),
+                // The session's process may be busy, or blocked by another session's search, which in turn waits for one of ours.
+                Acceptor::Queued => {
+                    others.clear();
+                    continue;
+                }
+                Acceptor::Other | Acceptor::Unknown if wanted.is_none_or(is_plausible) => true,
+                Acceptor::Other => false,
+                Acceptor::Unknown => continue,
+            };
+            if is_right {
+                return Ok(Selected::Right(stream));
             }
-            // The session's process may be busy, or blocked by another session's search, which in turn waits for one of ours.
-            Acceptor::Queued => {
-                others.clear();
-                continue;
-            }
-            Acceptor::Other | Acceptor::Unknown if wanted.is_none_or(is_plausible) => true,
-            Acceptor::Other => false,
-            Acceptor::Unknown => continue,
-        };
-        if is_right {
-            return Ok(WorkerConnection::Ready(stream));
+            others.push(stream);
+            sleep(timeouts::PROCESS_DELAY_STEP * attempt).await;
+            stream = self.dial(incarnation).await?;
         }
-        others.push(stream);
-        sleep(timeouts::PROCESS_DELAY_STEP * attempt).await;
-        stream = dial_any(incarnation, &processes, first_byte).await?;
+        Err(NOT_ACCEPTING.to_owned())
     }
-    Err(NOT_ACCEPTING.to_owned())
 }
 
 /// Waits briefly for one of `among` to accept a connection.
@@ -172,7 +227,11 @@ async fn acceptor(stream: &TcpStream, among: &[u32]) -> Acceptor {
                 return Acceptor::Queued;
             }
         } else if let Some(process) = processes::accepted_by(stream, among) {
-            return Acceptor::Process(process);
+            return Acceptor::Listed(process);
+        } else if let Some(child) =
+            processes::accepted_by(stream, &processes::other_children(among))
+        {
+            return Acceptor::New(child);
         } else if waited >= FOUND_WITHIN {
             return processes::accepted_socket(stream)
                 .map_or(Acceptor::Unknown, |_| Acceptor::Other);
@@ -186,7 +245,6 @@ async fn acceptor(stream: &TcpStream, among: &[u32]) -> Acceptor {
 async fn dial_any(
     incarnation: &WorkerIncarnation,
     processes: &[u32],
-    first_byte: Option<u8>,
 ) -> Result<Connection, String> {
     let worker = &incarnation.worker;
     let protocol = match incarnation.settings.grpc_worker {
@@ -199,9 +257,5 @@ async fn dial_any(
         processes,
         worker.identity.sockets(),
     );
-    let mut stream = dial.await.map_err(of_worker)?;
-    if let Some(byte) = first_byte {
-        stream.write_u8(byte).await.map_err(of_worker)?;
-    }
-    Ok(stream)
+    dial.await.map_err(of_worker)
 }

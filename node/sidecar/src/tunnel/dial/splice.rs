@@ -60,10 +60,11 @@ pub(super) async fn splice(
     let started = clock::now();
     let (worker, sent) = match worker {
         WorkerConnection::Ready(worker) => (worker, 0),
-        WorkerConnection::Queued(worker, id) => {
+        WorkerConnection::Queued(worker, search) => {
+            let id = search.id;
             match Box::pin(process::confirm(
                 incarnation,
-                id,
+                search,
                 worker,
                 &mut node,
                 attempt,

@@ -58,10 +58,8 @@ pub(crate) enum Identity {
         sockets: Sockets,
         /// All processes that have the sockets.
         owners: Vec<u32>,
-        /// Those of them that accept connections.
+        /// Those of them that presumably accept connections. Any of the others may do so too.
         acceptors: Vec<u32>,
-        /// The parents of those, which may do so too.
-        parents: Vec<u32>,
     },
 }
 
@@ -76,8 +74,8 @@ pub(crate) enum Observation<'a> {
     },
     /// The port has refused a connection.
     Refused { sockets: Option<&'a Sockets> },
-    /// These processes accept the port's connections now.
-    Acceptors(&'a [u32]),
+    /// These processes have the port's listeners now.
+    Owners(&'a [u32]),
 }
 
 /// The meaning of an [`Observation`].
@@ -118,15 +116,11 @@ impl Identity {
             (_, None) => Self::Port,
             (_, Some(ids)) if platform != Platform::Linux => Self::ProcessIds(ids),
             (_, Some(sockets)) if owners.is_empty() => Self::Listeners(sockets),
-            (_, Some(sockets)) => {
-                let acceptors = processes::acceptors(owners);
-                Self::Processes {
-                    sockets,
-                    owners: owners.to_vec(),
-                    parents: processes::parents(owners, &acceptors),
-                    acceptors,
-                }
-            }
+            (_, Some(sockets)) => Self::Processes {
+                sockets,
+                owners: owners.to_vec(),
+                acceptors: processes::acceptors(owners),
+            },
         }
     }
 
@@ -165,7 +159,7 @@ impl Identity {
                 }
             }
             // With several processes, only the sessions of the one that has exited end.
-            Observation::Acceptors(now) => match self.acceptors() {
+            Observation::Owners(now) => match self.acceptors() {
                 [only] if !now.contains(only) => Verdict::Exited(*only),
                 _ => Verdict::Same,
             },
@@ -199,7 +193,7 @@ impl Identity {
     }
 
     pub(crate) fn has_several_processes(&self) -> bool {
-        matches!(self, Self::Processes { owners, .. } if owners.len() > 1)
+        self.owners().len() > 1
     }
 
     pub(crate) fn sockets(&self) -> Option<&Sockets> {
@@ -212,12 +206,10 @@ impl Identity {
     }
 
     /// The visible processes that may get a session.
-    pub(crate) fn candidates(&self) -> Vec<u32> {
+    pub(crate) fn owners(&self) -> &[u32] {
         match self {
-            Self::Processes {
-                acceptors, parents, ..
-            } => [&acceptors[..], parents].concat(),
-            _ => Vec::new(),
+            Self::Processes { owners, .. } => owners,
+            _ => &[],
         }
     }
 
@@ -237,7 +229,6 @@ mod tests {
 
     fn processes(acceptors: &[u32]) -> Identity {
         Identity::Processes {
-            parents: Vec::new(),
             sockets: [1].into(),
             owners: acceptors.to_vec(),
             acceptors: acceptors.to_vec(),
@@ -275,8 +266,8 @@ mod tests {
             (refused(Some(&same)),                [Closed,    Closed,    Closed,    Closed,    Closed,    Busy,      Closed]),
             (refused(Some(&other)),               [Closed; 7]),
             (refused(None),                       [Closed; 7]),
-            (Observation::Acceptors(&[7, 9]),     [Same; 7]),
-            (Observation::Acceptors(&[8]),        [Same,      Same,      Exited(7), Same,      Same,      Same,      Same]),
+            (Observation::Owners(&[7, 9]),        [Same; 7]),
+            (Observation::Owners(&[8]),           [Same,      Same,      Exited(7), Same,      Same,      Same,      Same]),
         ];
         for (observation, expected) in table {
             let judge = |(platform, identity): &(Platform, Identity)| {

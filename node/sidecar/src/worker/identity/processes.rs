@@ -28,16 +28,20 @@ pub(crate) struct Owners {
 
 impl Owners {
     /// Counts them again, because a forking server may start more at any time. Invisible ones are sought only if `is_first`.
+    ///
+    /// Until the worker `has_responded`, it may still fork: uWSGI listens before it loads its application.
     pub(crate) async fn update(
         &mut self,
         sockets: Option<&BTreeSet<u64>>,
         is_first: bool,
+        has_responded: bool,
     ) -> &[u32] {
         let mut pids = match sockets {
             Some(sockets) if is_first || !self.pids.is_empty() => owners(sockets, &self.pids),
             _ => Vec::new(),
         };
-        if let (None, Some(sockets), false) = (self.is_single, sockets, pids.is_empty()) {
+        let is_started = !pids.is_empty() && (has_responded || pontoon_net::host::is_simulated());
+        if let (None, Some(sockets), true) = (self.is_single, sockets, is_started) {
             // A server that forks per connection is back to one process soon after the check's connection closes.
             for _ in 0..FORK_RECOUNTS {
                 if pids.len() > 1 {
@@ -46,7 +50,7 @@ impl Owners {
                 }
             }
             self.is_single = Some(pids.len() == 1);
-        } else if self.is_single == Some(true) && pids.iter().any(|pid| self.pids.contains(pid)) {
+        } else if self.is_single() && pids.iter().any(|pid| self.pids.contains(pid)) {
             // Ignores later children, which have merely inherited the socket.
             pids.retain(|pid| self.pids.contains(pid));
         }
@@ -58,6 +62,11 @@ impl Owners {
             self.pids = pids;
         }
         &self.pids
+    }
+
+    /// Whether the worker had only one process at its first response.
+    pub(crate) fn is_single(&self) -> bool {
+        self.is_single == Some(true)
     }
 
     /// Returns when one of them has exited, once for each update that has changed them. Cancel safe.
@@ -77,10 +86,7 @@ pub(crate) fn owners(sockets: &BTreeSet<u64>, known: &[u32]) -> Vec<u32> {
     if let Some(network) = simulated::network() {
         return Vec::from_iter(sockets.iter().filter_map(|one| network.process_of(*one)));
     }
-    let family = known
-        .iter()
-        .copied()
-        .chain(known.iter().flat_map(|pid| children(*pid)));
+    let family = known.iter().copied().chain(other_children(known));
     let mut owners: Vec<u32> = family.filter(|pid| has_socket(*pid, sockets)).collect();
     if owners.is_empty() {
         owners = platform::pids()
@@ -122,12 +128,10 @@ pub(crate) fn acceptors(owners: &[u32]) -> Vec<u32> {
     }
 }
 
-/// Those of `owners` that have started one of `acceptors`. Such a parent may accept connections too.
-pub(super) fn parents(owners: &[u32], acceptors: &[u32]) -> Vec<u32> {
-    let is_parent = |pid: &u32| {
-        !acceptors.contains(pid) && children(*pid).iter().any(|child| acceptors.contains(child))
-    };
-    owners.iter().copied().filter(is_parent).collect()
+/// The children of these processes, without those that are among them.
+pub(crate) fn other_children(known: &[u32]) -> Vec<u32> {
+    let all = known.iter().flat_map(|pid| children(*pid));
+    all.filter(|child| !known.contains(child)).collect()
 }
 
 /// A text that no other process has, on any machine or after a reboot.
