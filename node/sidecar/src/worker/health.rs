@@ -435,13 +435,13 @@ impl Probe {
         let identity = &mut self.found.identity;
         let is_first = *identity == Identity::Port;
         let has_responded = !self.found.is_assumed.load(Ordering::Relaxed);
-        let owners = self
-            .owners
-            .update(sockets.as_ref(), is_first, has_responded);
-        let owners = owners.await;
+        let owners = &mut self.owners;
+        owners
+            .update(sockets.as_ref(), is_first, has_responded)
+            .await;
         *identity = identity.updated(Platform::current(), sockets, owners);
-        let is_single = self.owners.is_single();
-        self.found.is_single.store(is_single, Ordering::Relaxed);
+        let is_single = &self.found.is_single;
+        is_single.store(owners.is_single(), Ordering::Relaxed);
         WorkerState::Alive { serving }
     }
 

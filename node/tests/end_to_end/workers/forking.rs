@@ -235,6 +235,30 @@ fn c_rsm_7e_sessions_stay_in_one_process_of_a_server_that_forks_after_a_slow_sta
 }
 
 #[test]
+fn c_rsm_7_queued_call_survives_a_helper_that_exits_during_a_slow_start() {
+    /// The usual time until the sidecar counts the processes of a server that doesn't respond.
+    const COUNTED_WITHIN: Duration = Duration::from_secs(7);
+    let _logs = shared().logs_on_panic();
+    let Some(server) = Server::start("late-helper", &["loading_server"]) else {
+        return;
+    };
+    let _sidecar = server.sidecar_with(0, &[]);
+    server.process.signal(Signal::USR1);
+    wait::emulate_delay(COUNTED_WITHIN);
+    let first = thread::scope(|scope| {
+        let open = scope.spawn(|| server.call("/", None));
+        wait::emulate_delay(Duration::from_millis(500));
+        server.process.signal(Signal::USR2);
+        wait::emulate_delay(COUNTED_WITHIN);
+        server.process.signal(Signal::HUP);
+        open.join().expect("a response")
+    });
+    assert_eq!(first.status, 200, "{}", first.text());
+    let second = server.call("/", Some(first.header("nvcf-reqid")));
+    assert_eq!(second.status, 200, "{}", second.text());
+}
+
+#[test]
 fn c_rsm_7e_session_continues_on_a_server_that_forks_for_each_connection() {
     let _logs = shared().logs_on_panic();
     let Some((server, _sidecar)) = Server::forking("forks-each", "each") else {

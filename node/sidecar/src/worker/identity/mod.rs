@@ -14,6 +14,7 @@ pub(crate) mod listener;
 pub(crate) mod processes;
 
 use pontoon_proto::key;
+use processes::Owners;
 use std::collections::BTreeSet;
 
 /// The ids of a port's listening sockets; see [`listener`].
@@ -108,18 +109,18 @@ impl Identity {
         &self,
         platform: Platform,
         sockets: Option<Sockets>,
-        owners: &[u32],
+        owners: &Owners,
     ) -> Self {
         match (self, sockets) {
             // A successor that overlaps the worker would otherwise take its place unnoticed.
             (Self::ProcessIds(_), _) => self.clone(),
             (_, None) => Self::Port,
             (_, Some(ids)) if platform != Platform::Linux => Self::ProcessIds(ids),
-            (_, Some(sockets)) if owners.is_empty() => Self::Listeners(sockets),
+            (_, Some(sockets)) if owners.all().is_empty() => Self::Listeners(sockets),
             (_, Some(sockets)) => Self::Processes {
                 sockets,
-                owners: owners.to_vec(),
-                acceptors: processes::acceptors(owners),
+                owners: owners.all().to_vec(),
+                acceptors: owners.acceptors(),
             },
         }
     }
@@ -298,16 +299,22 @@ mod tests {
 
     #[test]
     fn identity_follows_the_listeners_only_on_linux() {
-        let first = |platform, owners| Identity::Port.updated(platform, Some([1].into()), owners);
+        let first = |platform, owners| {
+            Identity::Port.updated(platform, Some([1].into()), &Owners::of(owners))
+        };
         assert_eq!(first(Platform::Linux, &[7]), processes(&[7]));
         for (platform, expected) in [
             (Platform::Linux, Identity::Listeners([1, 2].into())),
             (Platform::MacOs, Identity::ProcessIds([1].into())),
             (Platform::Windows, Identity::ProcessIds([1].into())),
         ] {
-            let next = first(platform, &[]).updated(platform, Some([1, 2].into()), &[]);
+            let next =
+                first(platform, &[]).updated(platform, Some([1, 2].into()), &Owners::default());
             assert_eq!(next, expected);
-            assert_eq!(Identity::Port.updated(platform, None, &[]), Identity::Port);
+            assert_eq!(
+                Identity::Port.updated(platform, None, &Owners::default()),
+                Identity::Port
+            );
         }
     }
 }

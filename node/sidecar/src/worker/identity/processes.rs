@@ -21,6 +21,8 @@ pub(crate) struct Owners {
     pids: Vec<u32>,
     /// Whether there was only one at the first response. If so, that process accepts connections itself.
     is_single: Option<bool>,
+    /// The process that was alone at the first count.
+    first: Option<u32>,
     exits: Exits,
     /// No exit has been reported since they last changed.
     is_watching: bool,
@@ -35,13 +37,14 @@ impl Owners {
         sockets: Option<&BTreeSet<u64>>,
         is_first: bool,
         has_responded: bool,
-    ) -> &[u32] {
+    ) {
         let mut pids = match sockets {
             Some(sockets) if is_first || !self.pids.is_empty() => owners(sockets, &self.pids),
             _ => Vec::new(),
         };
-        let is_started = !pids.is_empty() && (has_responded || pontoon_net::host::is_simulated());
-        if let (None, Some(sockets), true) = (self.is_single, sockets, is_started) {
+        let has_responded = has_responded || pontoon_net::host::is_simulated();
+        let is_due = self.is_single.is_none() && (has_responded || self.pids.is_empty());
+        if let Some(sockets) = sockets.filter(|_| is_due && !pids.is_empty()) {
             // A server that forks per connection is back to one process soon after the check's connection closes.
             for _ in 0..FORK_RECOUNTS {
                 if pids.len() > 1 {
@@ -49,7 +52,10 @@ impl Owners {
                     pids = owners(sockets, &pids);
                 }
             }
-            self.is_single = Some(pids.len() == 1);
+            if let ([], [only]) = (&self.pids[..], &pids[..]) {
+                self.first = Some(*only);
+            }
+            self.is_single = (has_responded || pids.len() > 1).then_some(pids.len() == 1);
         } else if self.is_single() && pids.iter().any(|pid| self.pids.contains(pid)) {
             // Ignores later children, which have merely inherited the socket.
             pids.retain(|pid| self.pids.contains(pid));
@@ -61,7 +67,24 @@ impl Owners {
             self.is_watching = true;
             self.pids = pids;
         }
+    }
+
+    pub(super) fn all(&self) -> &[u32] {
         &self.pids
+    }
+
+    /// Those that presumably accept connections. If one was alone at first, its children may be mere helpers, whose exit is no restart.
+    pub(super) fn acceptors(&self) -> Vec<u32> {
+        let first = self.first.filter(|first| self.pids.contains(first));
+        first.map_or_else(|| acceptors(&self.pids), |first| vec![first])
+    }
+
+    #[cfg(test)]
+    pub(super) fn of(pids: &[u32]) -> Self {
+        Self {
+            pids: pids.to_vec(),
+            ..Self::default()
+        }
     }
 
     /// Whether the worker had only one process at its first response.
