@@ -9,12 +9,14 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
 use percent_encoding::{CONTROLS, percent_encode};
+use pontoon_net::clock;
 use pontoon_net::grpc::Messages;
 use pontoon_net::unwritten::Unwritten;
 use pontoon_proto::fault::Code;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// The maximum size of a request that is kept for a retry, in bytes.
@@ -22,6 +24,9 @@ const REPLAY_MAX: usize = 1 << 20;
 
 /// The minimum charge for a frame, which may keep a larger buffer alive.
 const FRAME_COST: usize = 1 << 10;
+
+/// How long a client's abort waits for the request's earlier bytes. The worker must see it within 1 s (C-FWD-8).
+const FLUSH_MAX: Duration = Duration::from_millis(500);
 
 /// A body in either direction. hyper resets the stream with the reason of its error.
 pub(crate) type AnyBody = UnsyncBoxBody<Bytes, h2::Error>;
@@ -191,6 +196,9 @@ struct Attempt {
     number: u32,
     /// The frames of earlier attempts that it has yet to send.
     earlier: std::vec::IntoIter<Frame<Bytes>>,
+    unwritten: Unwritten,
+    /// After the client's abort: the wait for the data, which a reset would discard.
+    flush: Option<BoxFuture<'static, ()>>,
 }
 
 fn copy(frame: &Frame<Bytes>) -> Frame<Bytes> {
@@ -222,6 +230,8 @@ impl Replay {
                 state: self.0.clone(),
                 number: state.attempt,
                 earlier,
+                unwritten: Unwritten::default(),
+                flush: None,
             }
             .boxed_unsync(),
         )
@@ -236,11 +246,9 @@ impl Drop for Replay {
     }
 }
 
-impl Body for Attempt {
-    type Data = Bytes;
-    type Error = h2::Error;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+impl Attempt {
+    /// The next frame. A failure repeats.
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Polled {
         if let Some(frame) = self.earlier.next() {
             return Poll::Ready(Some(Ok(frame)));
         }
@@ -262,6 +270,25 @@ impl Body for Attempt {
         }
         state.has_failed |= matches!(next, Some(Err(_)));
         Poll::Ready(next)
+    }
+}
+
+impl Body for Attempt {
+    type Data = Bytes;
+    type Error = h2::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+        let this = self.get_mut();
+        let next = ready!(this.poll_next(cx));
+        if let Some(Err(_)) = next {
+            let flush = this.flush.get_or_insert_with(|| {
+                let written = this.unwritten.written();
+                clock::within(FLUSH_MAX, written).map(drop).boxed()
+            });
+            ready!(flush.poll_unpin(cx));
+            *flush = future::always_ready(|| ()).boxed();
+        }
+        Poll::Ready(next.map(|frame| Ok(frame?.map_data(|data| this.unwritten.track(data)))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -48,11 +48,13 @@ fn c_fwd_16_conversations_through_pontoon_equal_direct_ones() {
     check_seeds(0..SHAPES.len() as u64);
 }
 
+/// Proves C-LOC-1i.
 #[test]
 #[ignore = "slow"]
 fn c_fwd_16_more_conversations_through_pontoon_equal_direct_ones() {
-    // The last two detect the planted bugs `connect-resets` and `half-close-discards`.
-    check_seeds((SHAPES.len() as u64..5 * SHAPES.len() as u64).chain([93, 114]));
+    // 93 and 114 detect the planted bugs `connect-resets` and `half-close-discards`. In the last one, a client of `connect` cancels
+    // directly after a message.
+    check_seeds((SHAPES.len() as u64..5 * SHAPES.len() as u64).chain([93, 114, 1_799_429_159_135]));
 }
 
 fn check_seeds(default: impl Iterator<Item = u64>) {
