@@ -55,6 +55,13 @@ impl Server {
         Some((server, sidecar))
     }
 
+    /// Waits until gunicorn has started this number of processes.
+    fn await_forks(&self, forks: usize) {
+        wait::until(WITHIN, "gunicorn has forked", || {
+            (self.process.output().matches("Booting worker").count() == forks).then_some(())
+        });
+    }
+
     fn sidecar(&self, number: u32) -> Process {
         self.sidecar_with(number, &["--health", "http:/health"])
     }
@@ -186,12 +193,7 @@ fn c_rsm_7e_sessions_stay_in_their_processes_while_new_ones_start() {
     let Some(server) = Server::start("growing", &command) else {
         return;
     };
-    let await_forks = |forks: usize| {
-        wait::until(WITHIN, "gunicorn has forked", || {
-            (server.process.output().matches("Booting worker").count() == forks).then_some(())
-        });
-    };
-    await_forks(1);
+    server.await_forks(1);
     let _sidecar = server.sidecar(0);
     let first = server.call("/", None);
     let mut counts = 2..;
@@ -199,7 +201,7 @@ fn c_rsm_7e_sessions_stay_in_their_processes_while_new_ones_start() {
     // Each process gets its first connections before a health check has counted it, unless one falls into that moment.
     for forks in 2..=4 {
         server.process.signal(Signal::TTIN);
-        await_forks(forks);
+        server.await_forks(forks);
         wait::until(WITHIN, "the new process has a session", || {
             let count = server.count(first.header("nvcf-reqid"));
             assert_eq!(count.as_u64(), counts.next());
@@ -281,9 +283,7 @@ fn k_att_8d_sessions_stay_in_their_processes_across_restarts_of_the_sidecar() {
     let Some(server) = Server::start("two-processes", &command) else {
         return;
     };
-    wait::until(WITHIN, "gunicorn has forked twice", || {
-        (server.process.output().matches("Booting worker").count() == 2).then_some(())
-    });
+    server.await_forks(2);
     let mut sidecar = server.sidecar(0);
     let sessions = server.sessions_in_two_processes();
     let ids = sessions.each_ref().map(|(_, session)| session.as_str());
