@@ -141,6 +141,11 @@ fn c_rsm_10_not_found_waits_briefly_for_an_unreachable_sidecar() {
     run(async |sim| {
         let scene = Scene::start(&sim).await;
         scene.partition(secs(60));
+        let mut others = scene.setup.cluster.nodes();
+        others.retain(|node| node.name != scene.stale.name);
+        let others = Vec::from_iter(others.iter().map(Node::ip));
+        sim.network()
+            .partition(&[scene.setup.sidecar.worker.machine().ip()], &others);
         let resumes = async {
             sim.advance(millis(50)).await;
             let unknown = scene.assert_not_found(&unknown_id(&scene.id)).await;

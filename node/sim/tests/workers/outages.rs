@@ -1,7 +1,7 @@
 //! Tests of network outages between a sidecar and the nodes: an unreachable worker keeps its sessions for the grace period
 //! (K-ATT-6), and control streams are replaced on failed paths but kept on slow ones (K-ATT-7).
 
-use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, worker_ports};
+use crate::workers::fixture::{ABSORB, Fixture, ONE_NODE, PROMPTLY, worker_ports};
 use crate::workers::load_balancer::LoadBalancer;
 use pontoon_sim::{Cluster, Firewall, Function, Sidecar, Worker, millis, run, secs};
 use tonic::Code;
@@ -82,6 +82,43 @@ fn k_att_6_k_att_7_session_survives_outages_and_its_worker_returns_within_2_s() 
         );
         assert!(sidecar.worker.ended().is_empty());
     });
+}
+
+#[test]
+fn c_abs_2_delete_waits_for_a_sidecar_that_redials() {
+    for members in [&ONE_NODE[..], &Cluster::THREE_REGIONS] {
+        // The control streams fail before the DELETE, or while it waits for the confirmation.
+        for reset_after in [None, Some(millis(600))] {
+            run(async |sim| {
+                let fixture = Fixture::start(&sim, members).await;
+                let function = fixture.function(&[]).await;
+                let sidecar = fixture.attach(&function, "worker", &[]).await;
+                let id = fixture.left_session(&function).await;
+                let ports = worker_ports(&fixture.nodes);
+                let reset = || {
+                    let all = sim.network().connections().into_iter();
+                    all.filter(|connection| ports.contains(&connection.to()))
+                        .for_each(|connection| connection.reset());
+                };
+                if reset_after.is_none() {
+                    reset();
+                }
+                fixture.set_uplink(&sidecar, false);
+                sim.advance(millis(300)).await;
+
+                let entry = fixture.nodes[members.len() - 1].address("client");
+                let headers = function.headers(&[ABSORB, ("nvcf-reqid", &id)]);
+                let delete = fixture.send(entry, "DELETE", "/", &headers);
+                sim.advance(reset_after.unwrap_or(millis(500))).await;
+                assert!(!delete.is_finished());
+                fixture.set_uplink(&sidecar, true);
+                if reset_after.is_some() {
+                    reset();
+                }
+                delete.returns(200).await;
+            });
+        }
+    }
 }
 
 /// Proves K-ATT-6b.

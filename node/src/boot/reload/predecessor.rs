@@ -12,6 +12,7 @@ use pontoon_net::channel::Channel;
 use pontoon_net::clock;
 use pontoon_proto::id::WorkerId;
 use pontoon_proto::reload::{self as pb, Reply, progress::Step, reply::Result as Outcome};
+use pontoon_tunnel::WorkerRef;
 use prost::Message;
 use std::ffi::OsStr;
 use std::io;
@@ -191,10 +192,14 @@ impl Predecessor {
         let committed_at = clock::now();
         loop {
             let directories = parts.cluster.local_directories();
-            missing.retain(|id| {
-                directories
-                    .iter()
-                    .any(|directory| directory.is_unreachable(*id))
+            // The replica may still show the old process's control streams, so only the port knows which are open here.
+            missing.retain(|&worker| {
+                directories.iter().any(|directory| {
+                    let region = directory.region();
+                    let is_back = !directory.is_unreachable(worker)
+                        && parts.port.can_reach(WorkerRef { region, worker });
+                    directory.worker(worker).is_some() && !is_back
+                })
             });
             if missing.is_empty() || committed_at.elapsed() >= SIDECARS_TIMEOUT {
                 break;

@@ -147,7 +147,7 @@ impl WorkerPort {
         addresses.cloned().collect()
     }
 
-    /// Has a session's sidecar end it. Returns whether the sidecar confirmed that.
+    /// Has a session's sidecar end it. Returns whether the sidecar confirmed that in time; false if the worker is lost.
     pub async fn request_end(&self, target: &Target, reason: EndReason, within: Duration) -> bool {
         let message = Some(end_session(
             target.id,
@@ -156,43 +156,46 @@ impl WorkerPort {
             target.generation,
         ));
         let message = NodeMessage { message };
-        let worker = target.binding.worker;
         let deadline = clock::now() + within;
-        let mut nodes = self.attached_nodes(target.worker()).into_iter().flatten();
-        let mut passing = FuturesUnordered::new();
-        loop {
-            let next = nodes.next();
-            passing.extend(next.map(|node| self.pass(worker, node, &message, deadline)));
-            if passing.is_empty() {
-                return false;
-            }
-            let head_start = next.map(|node| PASS_STAGGER * u32::from(self.can_pass(worker, node)));
-            tokio::select! {
-                Some((_, outcome)) = passing.next() => if outcome == Outcome::Passed {
-                    return true;
-                },
-                () = sleep(head_start.unwrap_or_default()), if head_start.is_some() => {}
-            }
-        }
+        let is_confirmed = |outcome| (outcome == Outcome::Passed).then_some(());
+        let confirmed = self.pass_until(target.worker(), &message, deadline, is_confirmed);
+        matches!(timeout_at(deadline, confirmed).await, Ok(Some(())))
     }
 
-    /// Sends a request for a dial through each node where the sidecar is attached, repeatedly, until the dial has failed.
-    ///
-    /// Each pass stays open until the deadline, so that any node can report the failure: at most ten a second, for
-    /// [`timeouts::TUNNEL`].
+    /// Sends a request for a dial until the dial has failed.
     async fn pass_until_failure(
         &self,
         to: WorkerRef,
         message: &NodeMessage,
         deadline: Instant,
     ) -> TunnelError {
+        let failure = |outcome| match outcome {
+            Outcome::DialFailed => Some(TunnelError::NoDial),
+            Outcome::Busy => Some(TunnelError::Busy),
+            Outcome::Releasing => Some(TunnelError::Releasing),
+            _ => None,
+        };
+        let failure = self.pass_until(to, message, deadline, failure).await;
+        failure.unwrap_or(TunnelError::NotAttached)
+    }
+
+    /// Sends a message through each node where the sidecar is attached, repeatedly, until an outcome has a `result`. If the sidecar
+    /// is attached nowhere, this waits for its return. `None` if the worker is lost.
+    ///
+    /// Each pass stays open until the deadline, so that any node can report the outcome: at most ten a second, for
+    /// [`timeouts::TUNNEL`]. The caller applies that deadline.
+    async fn pass_until<T>(
+        &self,
+        to: WorkerRef,
+        message: &NodeMessage,
+        deadline: Instant,
+        result: fn(Outcome) -> Option<T>,
+    ) -> Option<T> {
         let mut passing = FuturesUnordered::new();
         // When each node may be tried again.
         let mut due: BTreeMap<NodeId, Instant> = BTreeMap::new();
         loop {
-            let Some(mut nodes) = self.attached_nodes(to) else {
-                return TunnelError::NotAttached;
-            };
+            let mut nodes = self.attached_nodes(to)?;
             if self.may_be_provisional(to) {
                 let unlisted =
                     Vec::from_iter(self.responding_peers().filter(|node| !nodes.contains(node)));
@@ -211,16 +214,15 @@ impl WorkerPort {
                 passing.push(self.pass(to.worker, node, message, deadline));
             }
             tokio::select! {
-                Some((node, outcome)) = passing.next() => match outcome {
-                    Outcome::DialFailed => return TunnelError::NoDial,
-                    Outcome::Busy => return TunnelError::Busy,
-                    Outcome::Releasing => return TunnelError::Releasing,
-                    Outcome::Passed => {}
+                Some((node, outcome)) = passing.next() => {
+                    if let Some(result) = result(outcome) {
+                        return Some(result);
+                    }
                     // The sidecar may be moving from one node to another.
-                    Outcome::NotAttached | Outcome::Unconfirmed | Outcome::Unspecified => {
+                    if outcome != Outcome::Passed {
                         due.insert(node, clock::now() + RETRY_PAUSE);
                     }
-                },
+                }
                 () = sleep(pause) => {}
             }
         }
