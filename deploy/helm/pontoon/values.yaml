@@ -126,7 +126,7 @@ functions: {}
 #     pod:
 #       nodeSelector: {gpu: "true"}
 #       volumes: [{name: model, persistentVolumeClaim: {claimName: model}}]
-#       # Lets the sidecar keep each session on one process of a forking server.
+#       # Lets the sidecar see the processes of a forking server, and so their restart.
 #       shareProcessNamespace: true
 #     deployment:
 #       # Stops an old pod first. By default, up to three pods wait for a spare GPU.

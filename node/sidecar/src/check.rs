@@ -8,8 +8,9 @@ use super::options::Settings;
 use super::transport::{ConnectError, ConnectOptions, Framing, Probed, Step, TIMED_OUT};
 use super::worker::detected::Detected;
 use super::worker::health::{LastReceived, WorkerState};
+use super::worker::identity::owners::Layout;
 use super::worker::identity::{Identity, Platform};
-use super::worker::{forwarder, host, http};
+use super::worker::{forwarder, host, http, shared_port};
 use crate::incarnation::process_record;
 use crate::worker::models;
 use ::http::StatusCode;
@@ -19,6 +20,7 @@ use pontoon_net::socket::{self, TcpStream};
 use pontoon_net::tls::Stream;
 use pontoon_proto::connect::{MALFORMED_SESSION, PROBE_TRANSFER, WorkerProtocol, printable};
 use pontoon_proto::worker::refused::Reason;
+use serde::{Deserialize, Serialize};
 use std::fmt::Display;
 use std::io;
 use std::time::Duration;
@@ -37,13 +39,6 @@ const PROTECTED_PATH: &str = "/v1/chat/completions";
 const USAGE: u8 = 64;
 const UNAVAILABLE: u8 = 69;
 const NO_PERMISSION: u8 = 77;
-
-pub(crate) const IDENTIFIED: &str = "identified, so sessions survive a restart of the sidecar";
-
-/// Follows [`IDENTIFIED`] for an identity that sidecars up to 0.7.0 lack.
-pub(crate) const BY_LISTENER: &str = "by its listener, because its process is not visible";
-
-pub(crate) const STATELESS: &str = "stateless, so there are no sessions to keep";
 
 const MTU_ADVICE: &str = "the likely cause is the MTU: the path drops packets of 1,240 bytes, as nested VPNs can. Clamp the MSS \
                           on the router, lower this machine's MTU, or allow ICMP \"fragmentation needed\"";
@@ -69,12 +64,24 @@ impl FailedStep {
     }
 }
 
+/// The results of a check that an installation acts on.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Findings {
+    /// A node has reported that the version has no sessions.
+    pub(crate) is_stateless: bool,
+    /// The next sidecar can recognize the worker, and take over its sessions.
+    pub(crate) is_identified: bool,
+    /// Each session stays in one of several processes.
+    pub(crate) separates_sessions: bool,
+    /// That may be needed, but the processes are invisible.
+    pub(crate) hides_grpc_processes: bool,
+}
+
 struct Check<'a> {
     settings: &'a Settings,
     print: fn(&str),
     first_failure: Option<Stop>,
-    /// A node has reported that the version has no sessions.
-    is_stateless: bool,
+    findings: Findings,
     /// A node has reported that the version has `--models auto`.
     needs_model_list: bool,
 }
@@ -84,13 +91,13 @@ struct Check<'a> {
 /// # Errors
 ///
 /// The first step that failed, with its exit code. With `any_node`, as for an installation, nodes may fail if one passes, and a
-/// forwarder's server may still be starting.
-pub async fn run(settings: &Settings, any_node: bool, print: fn(&str)) -> Result<(), Stop> {
+/// forwarder's server may still be starting. The installation reports on a shared port itself, because it sees all processes.
+pub async fn run(settings: &Settings, any_node: bool, print: fn(&str)) -> Result<Findings, Stop> {
     let mut check = Check {
         settings,
         print,
         first_failure: None,
-        is_stateless: false,
+        findings: Findings::default(),
         needs_model_list: false,
     };
     let mut has_node = false;
@@ -103,13 +110,17 @@ pub async fn run(settings: &Settings, any_node: bool, print: fn(&str)) -> Result
     if any_node && has_node && check.first_failure.take().is_some() {
         print("Some nodes have failed the check. The sidecar uses the others.");
     }
-    if check.is_stateless {
-        check.report("ok", "version", STATELESS);
+    if check.findings.is_stateless {
+        check.report(
+            "ok",
+            "version",
+            "stateless, so there are no sessions to keep",
+        );
     }
     print(&format!("worker {}", settings.worker));
     let result = check.worker(any_node).await;
     check.conclude(&settings.worker.to_string(), result);
-    check.first_failure.map_or(Ok(()), Err)
+    check.first_failure.map_or(Ok(check.findings), Err)
 }
 
 impl Check<'_> {
@@ -295,7 +306,7 @@ impl Check<'_> {
         })?;
         let (code, advice) = match rejection.reason() {
             Reason::Malformed if rejection.text == MALFORMED_SESSION => {
-                self.is_stateless |= rejection.stateless;
+                self.findings.is_stateless |= rejection.stateless;
                 self.needs_model_list |= rejection.needs_model_list;
                 self.report(
                     "ok",
@@ -442,20 +453,33 @@ impl Check<'_> {
     }
 
     /// Reports whether sessions would survive a restart of the sidecar, and whether one of the worker would be noticed.
-    fn identity(&self, identity: &Identity) {
-        let is_several = identity.has_several_processes();
-        let is_recordable = !is_several || process_record::file(self.settings).is_some();
+    fn identity(&mut self, identity: &Identity) {
+        let needs_record = identity.layout().needs_record();
+        let is_recordable = !needs_record || process_record::file(self.settings).is_some();
         let (problem, advice) = match (identity, Platform::current()) {
             _ if identity.fingerprint().is_some() && is_recordable => {
-                self.report("ok", "process", IDENTIFIED);
+                self.findings.is_identified = true;
+                self.report(
+                    "ok",
+                    "process",
+                    "identified, so sessions survive a restart of the sidecar",
+                );
                 if let Identity::Listeners(_) = identity {
-                    self.report("", "", BY_LISTENER);
-                } else if is_several {
-                    self.report("", "", "if its state directory is writable, because the worker has several processes");
+                    self.report(
+                        "",
+                        "",
+                        "by its listener, because its process is not visible",
+                    );
+                } else if needs_record {
+                    self.report(
+                        "",
+                        "",
+                        "if its state directory is writable, to record the sessions' processes",
+                    );
                 }
                 return;
             }
-            _ if self.is_stateless => return,
+            _ if self.findings.is_stateless => return,
             (Identity::ProcessIds(_), _) => {
                 return self.report("ok", "process", "visible, so its restart is detected");
             }
@@ -472,7 +496,34 @@ impl Check<'_> {
         self.report("", "", advice);
     }
 
-    async fn worker(&self, is_installation: bool) -> Result<(), FailedStep> {
+    /// Reports several processes on the worker's port. Fails if sessions may have to stay in one, and can't.
+    async fn shared_port(
+        &mut self,
+        worker: &Detected,
+        is_installation: bool,
+    ) -> Result<(), FailedStep> {
+        if self.findings.is_stateless {
+            return Ok(());
+        }
+        self.findings.separates_sessions = worker.identity.layout() == Layout::Separate;
+        self.findings.hides_grpc_processes = shared_port::hides_grpc_processes(worker).await;
+        if is_installation {
+            return Ok(());
+        }
+        if self.findings.hides_grpc_processes {
+            return Err(FailedStep {
+                code: USAGE,
+                ..FailedStep::new("process", shared_port::HIDDEN, shared_port::HIDDEN_ADVICE)
+            });
+        }
+        if let Some(line) = shared_port::describe(&worker.target, self.findings.separates_sessions)
+        {
+            self.report("note", "process", line);
+        }
+        Ok(())
+    }
+
+    async fn worker(&mut self, is_installation: bool) -> Result<(), FailedStep> {
         if !self.settings.command.is_empty() {
             self.report(
                 "skipped",
@@ -492,6 +543,7 @@ impl Check<'_> {
                     self.report("", "", host::ADVICE);
                 }
                 self.identity(&probe.found().identity);
+                self.shared_port(probe.found(), is_installation).await?;
                 self.server_key(probe.found(), status)
             }
             WorkerState::Alive { serving: false } => {

@@ -6,6 +6,7 @@
 //! guards both [`Slots`] and the open tunnels.
 
 pub(super) mod process_record;
+mod processes;
 
 use super::Counters;
 use super::control::contact::Contact;
@@ -27,7 +28,7 @@ use super::tunnel::occupancy::Occupancy;
 use super::tunnel::routes::Routes;
 use super::tunnel::slots::{Decision, Fence, Slots};
 use super::worker::detected::Detected;
-use super::worker::identity::{Identity, Observation, Platform, Verdict};
+use super::worker::identity::Identity;
 use super::worker::model_reads;
 use crate::timeouts;
 use bytes::Bytes;
@@ -78,6 +79,8 @@ pub(super) struct WorkerIncarnation {
     pub(super) grpc_sockets: OnceLock<BTreeSet<u64>>,
     /// Cancelled when the worker is dead; ends idle links, which belong to no session.
     pub(super) ended: CancellationToken,
+    /// Cancelled when the server's only child has exited, which has the state of all sessions.
+    pub(super) child_exited: CancellationToken,
     /// Cancelled when its only session has ended, with `--recycle`.
     pub(super) spent: CancellationToken,
     /// Notified when `--on-end` has finished for a session.
@@ -122,9 +125,7 @@ pub(super) struct State {
     /// through another node, and this set deduplicates those requests.
     pub(super) tickets: BTreeSet<String>,
     /// The worker's identity as of the last health check.
-    identity: Identity,
-    /// A process has accepted a connection that is not a presumed acceptor, such as their parent.
-    other_accepts: bool,
+    identity: Arc<Identity>,
     /// Speculative calls, which arrive through another node than their entry node.
     attempts: Attempts,
     /// The relation to a predecessor, until the first welcome.
@@ -157,7 +158,7 @@ pub(super) struct Admitted {
 #[derive(Clone, Default)]
 pub(super) struct Held {
     tunnels: SessionTunnels,
-    /// The worker process that serves the session, if several share the port.
+    /// The process that has the session's state, if the worker's layout needs a record of that.
     process: Option<u32>,
     /// The session has had a connection to the worker, so it may have state there.
     has_connected: bool,
@@ -187,7 +188,7 @@ impl WorkerIncarnation {
         };
         let state = State {
             succession,
-            identity: worker.identity.clone(),
+            identity: Arc::new(worker.identity.clone()),
             ..State::default()
         };
         Self {
@@ -207,6 +208,7 @@ impl WorkerIncarnation {
             worker,
             grpc_sockets: OnceLock::new(),
             ended: CancellationToken::new(),
+            child_exited: CancellationToken::new(),
             spent: CancellationToken::new(),
             released: Notify::new(),
             in_use: InUse::default(),
@@ -222,25 +224,6 @@ impl WorkerIncarnation {
         }
     }
 
-    /// The worker processes that currently share the port, and the one that serves this session, if known.
-    pub(super) fn processes(&self, id: RequestId) -> (Vec<u32>, Option<u32>) {
-        let state = self.lock();
-        let of = state.held.get(&id).and_then(|held| held.process);
-        (state.identity.owners().to_vec(), of)
-    }
-
-    /// Whether a session has not ended, and its worker is alive.
-    pub(super) fn is_open(&self, id: RequestId) -> bool {
-        let state = self.lock();
-        !state.ended && state.held.contains_key(&id)
-    }
-
-    /// Whether several processes are known to accept connections.
-    pub(super) fn has_several_acceptors(&self) -> bool {
-        let state = self.lock();
-        state.other_accepts || state.identity.acceptors().len() > 1
-    }
-
     /// Records a session's connection to the worker, and returns whether it is the first.
     pub(super) fn record_connection(&self, id: RequestId) -> bool {
         let mut state = self.lock();
@@ -248,82 +231,6 @@ impl WorkerIncarnation {
             .held
             .get_mut(&id)
             .is_some_and(|held| !std::mem::replace(&mut held.has_connected, true))
-    }
-
-    /// Records that `process` accepted a connection of a session. Returns the process that owns the session: the first
-    /// recorded.
-    pub(super) fn settle(&self, id: RequestId, process: u32) -> u32 {
-        let mut state = self.lock();
-        state.other_accepts |= !state.identity.acceptors().contains(&process);
-        let Some(held) = state.held.get_mut(&id) else {
-            return process;
-        };
-        *held.process.get_or_insert_with(|| {
-            self.attributed.notify_one();
-            process
-        })
-    }
-
-    /// Updates the list of processes that share the worker's port. Ends the sessions of those that have exited, because
-    /// another process would serve them without their state. Returns the cause of death if the only process has exited.
-    /// If a process that was taken for the only one exits, the sessions whose process is unknown end too.
-    pub(super) fn follow_processes(self: &Arc<Self>, identity: &Identity) -> Option<String> {
-        let owners = identity.owners();
-        let mut state = self.lock();
-        let before = std::mem::replace(&mut state.identity, identity.clone());
-        let verdict = before.judge(Platform::current(), Observation::Owners(owners));
-        let process = |id: &RequestId| state.held.get(id).and_then(|held| held.process);
-        let is_alive = |id: &RequestId| process(id).map(|process| owners.contains(&process));
-        // A session in a process that remains shows that the other one was not the only acceptor, but perhaps a helper.
-        if let Verdict::Exited(only) = verdict
-            && !state.held.is_empty()
-            && !state.held.keys().any(|id| is_alive(id) == Some(true))
-        {
-            return Some(format!("the worker's process {only} has exited"));
-        }
-        let gone = |id: &RequestId| !is_alive(id).unwrap_or(verdict == Verdict::Same);
-        let carried = state.slots.sessions();
-        let lost = carried.filter(|(id, ..)| gone(id));
-        let lost = Vec::from_iter(lost.map(|(id, _, fence)| (id, fence.index)));
-        if !lost.is_empty() {
-            let sessions = lost.len();
-            tracing::info!(
-                sessions,
-                "a process of the worker has exited, and its sessions with it"
-            );
-            self.lose(&mut state, lost);
-        }
-        None
-    }
-
-    /// Keeps each inherited session in the process that has its state, and ends the others (K-ATT-8d).
-    fn inherit_processes(self: &Arc<Self>, state: &mut State) {
-        let saved = process_record::load(&self.settings, state.identity.owners());
-        let mut lost = Vec::new();
-        for (id, _, fence) in state.slots.sessions() {
-            match saved.get(&id) {
-                Some(&process) => {
-                    state.held.entry(id).or_default().process = Some(process);
-                }
-                None => lost.push((id, fence.index)),
-            }
-        }
-        if !lost.is_empty() {
-            tracing::warn!(
-                sessions = lost.len(),
-                "ending the sessions whose process has exited, or is not recorded in the state directory"
-            );
-            self.lose(state, lost);
-        }
-    }
-
-    /// Ends sessions whose state is lost, and reports them to the nodes with their binding indexes.
-    fn lose(self: &Arc<Self>, state: &mut State, lost: Vec<(RequestId, u64)>) {
-        for (id, _) in &lost {
-            let slot = state.slots.end(*id);
-            self.let_go(state, *id, slot, WORKER_LOST);
-        }
-        self.status.send_modify(|status| status.lost.extend(lost));
     }
 
     /// The routes to nodes.
@@ -382,9 +289,7 @@ impl WorkerIncarnation {
                 ))
             });
             state.slots.inherit(sessions, fence(last_binding_index));
-            if self.worker.identity.has_several_processes() {
-                self.inherit_processes(&mut state);
-            }
+            self.inherit_processes(&mut state);
         }
         state.succession = Succession::Unspecified;
         true

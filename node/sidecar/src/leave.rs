@@ -5,7 +5,6 @@
 //! are in flight, and drains as soon as it is idle.
 
 use crate::incarnation::WorkerIncarnation;
-use crate::worker::identity::Identity;
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::{clock, random};
 use std::sync::Arc;
@@ -80,9 +79,8 @@ pub(crate) async fn run(incarnation: &WorkerIncarnation, drain: &mut Draining) {
 /// Whether the sessions are left to the next sidecar (K-ATT-3c).
 fn expects_successor(incarnation: &WorkerIncarnation) -> bool {
     let settings = &incarnation.settings;
-    // A sidecar that sees its worker may share a container with it, and be restarted there.
-    let stops_with_pod =
-        settings.is_in_pod && matches!(incarnation.worker.identity, Identity::Listeners(_));
+    // A sidecar that sees its worker's only process may share a container with it, and be restarted there.
+    let stops_with_pod = settings.is_in_pod && incarnation.worker.identity.owners().len() != 1;
     // With `--on-end` the worker must be notified of each session's end, which no sidecar could do after a final stop.
     incarnation.contact().restartable && settings.on_end.is_none() && !stops_with_pod
 }

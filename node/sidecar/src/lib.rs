@@ -142,7 +142,11 @@ pub async fn run(options: Options) -> Result<(), Stop> {
     }
     let settings = options.settings()?;
     if is_check {
-        return check::run(&settings, any_node, service::say).await;
+        let findings = check::run(&settings, any_node, service::say).await?;
+        if any_node {
+            service::say(&serde_json::json!(findings).to_string());
+        }
+        return Ok(());
     }
     if let Some(why) = foreground {
         service::say(&format!("{why}, so the sidecar runs in the foreground."));
@@ -279,7 +283,7 @@ async fn run_incarnations(
         }
         let identity = &probe.found().identity;
         let allows_takeover = settings.sends_fingerprint
-            && (!identity.has_several_processes() || process_record::prepare(settings));
+            && (!identity.layout().needs_record() || process_record::prepare(settings));
         let incarnation = Arc::new(WorkerIncarnation::new(
             Arc::clone(settings),
             Arc::clone(counters),
@@ -428,6 +432,7 @@ async fn live(
         "sidecar-process-record",
         process_record::save(Arc::clone(incarnation)),
     );
+    incarnation.watch_only_child();
     let mut attach = pin!(attachment.run(incarnation).fuse());
     let mut leaving = drain.clone();
     let (ended, cause) = tokio::select! {
@@ -438,6 +443,7 @@ async fn live(
             DetachReason::DeathReported => (IncarnationEnd::Died, String::new()),
         },
         ended = watch_worker(incarnation, probe) => ended,
+        () = incarnation.child_exited.cancelled() => (IncarnationEnd::Stopped, "its only child process has exited".to_owned()),
         cause = canary::run(incarnation) => (IncarnationEnd::Hung, cause),
         () = remote::refuses(incarnation) => (IncarnationEnd::Stopped, health::REFUSES.to_owned()),
         exited = child.exited() => match exited {

@@ -101,7 +101,7 @@ pub struct Options {
     /// options, 69 a network step or the worker failed, 77 the key was rejected
     #[arg(long, help_heading = "Setup")]
     pub check: bool,
-    /// With --check: one node that passes is enough, as for --install
+    /// With --check, as for --install: one node that passes is enough, and the last line has the findings as JSON
     #[arg(long, hide = true, requires = "check")]
     pub any_node: bool,
     /// Run --check, and install or upgrade a systemd or Windows service with these options. Without other options, upgrade the
@@ -111,7 +111,7 @@ pub struct Options {
     /// Drain and remove the service that was installed for this --worker and --name
     #[arg(long, conflicts_with_all = ["check", "install"], help_heading = "Setup")]
     pub uninstall: bool,
-    /// With --install: the service's user [default: pontoon-worker]
+    /// With --install: the service's user [default: the installed one; else that of a forking server, or pontoon-worker]
     #[arg(
         long,
         value_name = "NAME",

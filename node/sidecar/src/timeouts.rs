@@ -40,9 +40,6 @@ pub const PROCESS_ATTEMPTS: u32 = 256;
 /// After attempt `n` has reached another process, the next one waits `n` times this long.
 pub const PROCESS_DELAY_STEP: Duration = Duration::from_micros(100);
 
-/// How long an open tunnel keeps dialing for its session's process, once another one has accepted its connection. Then its call fails.
-pub const PROCESS_WAIT: Duration = Duration::from_secs(30);
-
 // A busy process has over 3 s to accept one of the attempts, and the last one precedes the dial's timeout.
 const _: () = {
     let steps = PROCESS_ATTEMPTS * (PROCESS_ATTEMPTS + 1) / 2;

@@ -115,6 +115,7 @@ impl Sidecar {
                         tracing::info!("{line}")
                     })
                     .await
+                    .map(drop)
                 } else {
                     pontoon_sidecar::serve_until_signal(settings).await
                 }

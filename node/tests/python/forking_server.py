@@ -1,8 +1,15 @@
-"""Four processes share a port, and each serves one connection at a time. A response has its session's count in that process.
+"""Children share their parent's port, and each serves one connection at a time. A response has its session's count in that process.
 
-The arguments are `defer`, `each`, `late` or `plain`, and the address. With `defer`, a process accepts only connections that have data, as in uWSGI.
-With `each`, the four are idle helpers, and their parent forks for each connection. With `late`, they start only at SIGUSR1.
-`/block/PATH` creates the file PATH.PID, and responds once PATH exists.
+The arguments are the mode and the address:
+
+| mode | children |
+| --- | --- |
+| `four` | four on the parent's listener |
+| `own` | two with their own listeners (`SO_REUSEPORT`) |
+| `one` | one, which accepts only connections that have data, as in uWSGI |
+| `each` | one idle helper, and one for each connection |
+
+The parent replaces a child that exits. `/block/PATH` creates the file PATH.PID, and responds once PATH exists.
 """
 
 import collections
@@ -31,33 +38,43 @@ class Handler(http.server.BaseHTTPRequestHandler):
                 time.sleep(0.01)
         session = self.headers["nvcf-reqid"]
         counts[session] += 1
-        body = b'{"count": %d}' % counts[session]
+        body = b'{"count": %d, "process": %d}' % (counts[session], os.getpid())
         self.send_response(200)
         self.send_header("content-length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
 
 
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
-host, port = sys.argv[2].rsplit(":", 1)
-server = http.server.HTTPServer((host, int(port)), Handler)
-server.socket.listen(128)
-if sys.argv[1] == "defer":
+def listen() -> socket.socket:
+    host, port = address.rsplit(":", 1)
+    return socket.create_server((host, int(port)), reuse_port=mode == "own")
+
+
+def fork() -> None:
+    if os.fork():
+        return
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    if mode == "own":
+        server.socket = listen()
+    os.write(1, b"Booting worker %d\n" % os.getpid())
+    if mode == "each":
+        signal.pause()
+    while True:
+        connection, client = server.get_request()
+        with connection, contextlib.suppress(OSError):
+            server.finish_request(connection, client)
+
+
+mode, address = sys.argv[1:]
+server = socketserver.ForkingTCPServer(("", 0), Handler, bind_and_activate=False)
+if mode != "own":
+    server.socket = listen()
+if mode == "one":
     server.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 60)
-if sys.argv[1] == "late":
-    signal.sigwait([signal.SIGUSR1])
-for _ in range(4):
-    if not os.fork():
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-        if sys.argv[1] == "each":
-            signal.pause()
-        while True:
-            connection, client = server.get_request()
-            with connection, contextlib.suppress(OSError):
-                server.process_request(connection, client)
-print("forked", flush=True)
-if sys.argv[1] == "each":
-    forking = socketserver.ForkingTCPServer(server.server_address, Handler, bind_and_activate=False)
-    forking.socket = server.socket
-    forking.serve_forever()
-signal.pause()
+for _ in range({"four": 4, "own": 2}.get(mode, 1)):
+    fork()
+if mode == "each":
+    server.serve_forever()
+while True:
+    os.wait()
+    fork()

@@ -1,4 +1,4 @@
-//! Saves which of a worker's several processes has each session, so that the next sidecar keeps it there (K-ATT-8d).
+//! Saves which process has each session, so that the next sidecar keeps it there, or ends it if that process has exited (K-ATT-8d).
 //!
 //! The file is written in the background, so it may lack the newest sessions. A takeover ends those, because it can't guess their process.
 

@@ -11,6 +11,7 @@ pub(super) use systemd::{install, mode, uninstall};
 pub(super) use windows::{install, mode, uninstall};
 
 use crate::Stop;
+use crate::check::Findings;
 use crate::credentials::{KEY_VARIABLE, PROXY_VARIABLE, TOKEN_VARIABLE};
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -93,14 +94,25 @@ fn hide_proxy(arguments: &mut Vec<String>, variables: &mut Variables) -> bool {
     true
 }
 
-/// Prints the report of `--check`, and returns it if the check has passed.
-fn check_report(output: &Output) -> Result<String, Stop> {
-    let report = String::from_utf8_lossy(&output.stdout).into_owned();
-    say(report.trim_end());
+/// Splits the output of `--check --any-node` into its report and, if it has passed, its findings.
+fn parse_check(output: &Output) -> (String, Option<Findings>) {
+    let text = String::from_utf8_lossy(&output.stdout);
+    let text = text.trim_end();
+    let (report, last) = text.rsplit_once('\n').unwrap_or_default();
+    match serde_json::from_str(last) {
+        Ok(findings) => (report.to_owned(), Some(findings)),
+        Err(_) => (text.to_owned(), None),
+    }
+}
+
+/// Prints the report of `--check --any-node`, and returns its findings if it has passed.
+fn check_report(output: &Output) -> Result<Findings, Stop> {
+    let (report, findings) = parse_check(output);
+    say(&report);
     let cause = String::from_utf8_lossy(&output.stderr);
-    match output.status.code() {
-        Some(0) => Ok(report),
-        code => Err(Stop {
+    match (findings, output.status.code()) {
+        (Some(findings), _) => Ok(findings),
+        (None, code) => Err(Stop {
             code: code.and_then(|code| u8::try_from(code).ok()).unwrap_or(70),
             text: format!(
                 "nothing was changed: {}",

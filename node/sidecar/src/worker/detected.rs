@@ -26,8 +26,6 @@ pub(crate) struct Detected {
     pub(crate) connections: TaskTracker,
     /// The worker has never responded, so its protocol is only assumed.
     pub(super) is_assumed: Arc<AtomicBool>,
-    /// The worker had only one visible process at its first response.
-    pub(super) is_single: Arc<AtomicBool>,
     /// The detection is to be repeated.
     pub(super) is_doubted: watch::Sender<bool>,
 }
@@ -42,7 +40,6 @@ impl Detected {
             silence: Arc::default(),
             connections: TaskTracker::new(),
             is_assumed: Arc::default(),
-            is_single: Arc::default(),
             is_doubted: watch::Sender::new(false),
         }
     }
@@ -51,14 +48,8 @@ impl Detected {
         self.support.borrow().protocol
     }
 
-    /// Whether several processes may accept connections, although the last health check has counted only these. A parent is alone
-    /// while it loads the application, or replaces all of its children.
-    pub(crate) fn may_share_port(&self, processes: &[u32]) -> bool {
-        match processes {
-            [] => false,
-            [_] => !self.is_single.load(Ordering::Relaxed),
-            _ => true,
-        }
+    pub(super) fn has_responded(&self) -> bool {
+        !self.is_assumed.load(Ordering::Relaxed)
     }
 
     pub(super) fn health_path(&self) -> Option<HealthPath> {

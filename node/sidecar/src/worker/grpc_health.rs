@@ -1,8 +1,15 @@
 //! Calls gRPC's health service.
 
 use super::check_result::CheckResult;
+use super::target::Target;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use h2::client::SendRequest;
+use pontoon_net::clock;
+use pontoon_proto::connect::WorkerProtocol;
+use std::time::Duration;
+
+/// The timeout of [`is_grpc`].
+const WITHIN: Duration = Duration::from_secs(2);
 
 /// gRPC's status "unimplemented".
 const UNIMPLEMENTED: &[u8] = b"12";
@@ -20,6 +27,19 @@ fn health_request(service: &str) -> Bytes {
     message.put_u32(field.len() as u32);
     message.put_slice(&field);
     message.freeze()
+}
+
+/// Tests an HTTP/2 server for gRPC on a new connection. One that does not respond counts, because its health service may wait behind its calls.
+pub(super) async fn is_grpc(target: &Target) -> bool {
+    let ask = async {
+        let stream = target.dial(WITHIN, WorkerProtocol::Http2).await.ok()?;
+        let (sender, connection) = h2::client::handshake(stream).await.ok()?;
+        let mut is_grpc = false;
+        let response = check(sender, target.host(), "", &mut is_grpc);
+        tokio::join!(response, connection).0.ok()?;
+        Some(is_grpc)
+    };
+    clock::within(WITHIN, ask).await.flatten().unwrap_or(true)
 }
 
 /// One `grpc.health.v1.Health/Check`. Sets `is_grpc` if the response has a gRPC status.

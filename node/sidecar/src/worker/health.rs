@@ -11,8 +11,8 @@
 use super::check_result::CheckResult;
 use super::detected::Detected;
 use super::http::{self, HEALTH_PATH, HealthPath};
-use super::identity::processes::Owners;
-use super::identity::{Identity, Observation, Platform, Sockets, Verdict};
+use super::identity::owners::Owners;
+use super::identity::{Observation, Platform, Sockets, Verdict};
 use super::protocol::{self, Detection, Support};
 use super::target::{Connection, Target};
 use super::{forwarder, grpc_health};
@@ -432,16 +432,9 @@ impl Probe {
         self.was_alive = true;
         self.no_server_since = None;
         self.last_received.note();
+        self.owners.update(&self.found, sockets.as_ref()).await;
         let identity = &mut self.found.identity;
-        let is_first = *identity == Identity::Port;
-        let has_responded = !self.found.is_assumed.load(Ordering::Relaxed);
-        let owners = &mut self.owners;
-        owners
-            .update(sockets.as_ref(), is_first, has_responded)
-            .await;
-        *identity = identity.updated(Platform::current(), sockets, owners);
-        let is_single = &self.found.is_single;
-        is_single.store(owners.is_single(), Ordering::Relaxed);
+        *identity = identity.updated(Platform::current(), sockets, &self.owners);
         WorkerState::Alive { serving }
     }
 
@@ -463,7 +456,7 @@ impl Probe {
     /// Detects the worker's address and protocol if they are unknown or doubted. An error is the result of the whole check.
     async fn detect(&mut self) -> Result<(), WorkerState> {
         let found = &self.found;
-        let is_doubted = *found.is_doubted.borrow() || found.is_assumed.load(Ordering::Relaxed);
+        let is_doubted = *found.is_doubted.borrow() || !found.has_responded();
         let is_due = is_doubted && clock::now() >= self.detect_again_at;
         if !std::mem::take(&mut self.has_no_server) && self.has_detected && !is_due {
             return Ok(());
@@ -657,6 +650,7 @@ fn said_goaway(sender: &mut SendRequest<Bytes>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::worker::identity::Identity;
 
     fn target(address: &str) -> Target {
         Target::parse(address, None, None).unwrap()
@@ -697,7 +691,7 @@ mod tests {
         // Skips protocol detection, to which this listener would not respond.
         probe.has_detected = true;
         assert_eq!(probe.check().await, WorkerState::Alive { serving: true });
-        assert_eq!(probe.found().identity.acceptors(), [std::process::id()]);
+        assert_eq!(probe.found().identity.owners(), [std::process::id()]);
         close(first);
         let second = bind(&address);
         assert!(matches!(probe.check().await, WorkerState::Stopped(_)));

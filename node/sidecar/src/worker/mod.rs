@@ -26,6 +26,7 @@ pub(crate) mod port;
 pub(crate) mod protocol;
 pub(crate) mod remote;
 pub(crate) mod reuse_port;
+pub(crate) mod shared_port;
 pub(crate) mod silence;
 #[cfg_attr(windows, path = "no_supervisor.rs")]
 pub(crate) mod supervisor;

@@ -3,6 +3,7 @@
 //! This is tested on a separate connection, because an HTTP/1.1 server responds with an error and closes it.
 
 use super::forwarder;
+use super::identity::processes;
 use super::target::Target;
 use pontoon_proto::connect::PREFACE;
 use pontoon_proto::connect::WorkerProtocol;
@@ -96,7 +97,7 @@ pub(super) async fn detect(
         is_listening = dialed.is_ok();
         dialed
     };
-    let request = |stream| async { timeout(WITHIN, send_preface(stream)).await? };
+    let request = |stream| async { timeout(WITHIN, send_preface(stream, 0)).await? };
     let support = match forwarder::send(connection, second, silence, request).await {
         Ok(support) => Some(support),
         Err(error) if !is_listening || forwarder::has_no_server(&error) => return Err(error),
@@ -111,8 +112,32 @@ pub(super) async fn detect(
     })
 }
 
-async fn send_preface(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<Support> {
-    let request = [&PREFACE[..], EMPTY_SETTINGS].concat();
+/// Repeats the test on a new connection, and returns which of these processes or their children has accepted that.
+///
+/// # Errors
+///
+/// If the connection fails, or is not accepted in time.
+pub(super) async fn find_acceptor(
+    target: &Target,
+    protocol: WorkerProtocol,
+    among: &[u32],
+) -> io::Result<Option<u32>> {
+    let mut connection = target.dial(WITHIN, protocol).await?;
+    // uWSGI accepts only a connection that has data, and a server may close one as soon as it has the whole request.
+    connection.write_all(&PREFACE[..1]).await?;
+    connection.flush().await?;
+    let socket = timeout(WITHIN, processes::accepted_socket(&connection)).await?;
+    let acceptor = socket.and_then(|one| processes::holder(one, processes::with_children(among)));
+    let _or_closed = timeout(WITHIN, send_preface(connection, 1)).await;
+    Ok(acceptor)
+}
+
+/// Sends the preface, except for the bytes that were `sent` before, and interprets the response.
+async fn send_preface(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    sent: usize,
+) -> io::Result<Support> {
+    let request = [&PREFACE[sent..], EMPTY_SETTINGS].concat();
     stream.write_all(&request).await?;
     stream.flush().await?;
     let mut head = [0; HEAD];
@@ -161,7 +186,7 @@ mod tests {
             };
             let asks = async {
                 let stream = socket::dial(&address, WITHIN).await.unwrap();
-                send_preface(stream).await
+                send_preface(stream, 0).await
             };
             let (found, ()) = tokio::join!(asks, answers);
             assert_eq!(found.ok(), support);

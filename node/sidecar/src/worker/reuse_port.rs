@@ -1,14 +1,13 @@
-//! Keeps the connections of sessions from another server that listens on the worker's port with `SO_REUSEPORT` (C-RSM-7).
+//! Dials a port that has several listeners (`SO_REUSEPORT`), among which the kernel chooses for each connection.
 //!
-//! That happens if a new server starts before the old one stops. The kernel then gives each connection to either.
+//! The sidecar looks up the process that has accepted a session's connection, and dials again if that is the wrong one. It may belong to
+//! a new server that has started before the old one stops (C-RSM-7), or be another process of a gRPC server (C-RSM-7e).
 
-use super::identity::processes;
+use super::identity::{Sockets, processes};
 use crate::timeouts;
-use crate::worker::target::{self, Connection, Target};
+use crate::worker::target::{Connection, Target};
 use pontoon_net::clock;
-use pontoon_proto::backoff::Backoff;
 use pontoon_proto::connect::WorkerProtocol;
-use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -16,30 +15,33 @@ use tokio::time::sleep;
 /// The wait for any process to accept the first connection. A server may listen long before it accepts.
 const ACCEPT_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The delays between checks for the process that has accepted a connection.
-const ACCEPT_POLL: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(20));
+/// The processes that may accept a session's connection.
+#[derive(Clone, Copy)]
+pub(crate) enum Wanted<'a> {
+    /// Any of the worker's, which have these listeners on the port.
+    Any(&'a Sockets),
+    /// The one of the worker's for which this returns true.
+    One(&'a (dyn Fn(u32) -> bool + Sync)),
+}
 
-/// Connects to one of the worker's `processes`, or to any if there are none. `sockets` are their listeners on this port, if it is
-/// theirs. The caller applies the timeout.
+/// Connects to the `wanted` ones of the worker's `processes`. The caller applies the timeout.
 pub(crate) async fn dial(
     port: &Target,
     protocol: WorkerProtocol,
     processes: &[u32],
-    sockets: Option<&BTreeSet<u64>>,
+    wanted: Wanted<'_>,
 ) -> io::Result<Connection> {
-    let sockets = sockets.filter(|sockets| !sockets.is_empty() && !processes.is_empty());
     for attempt in 1..=timeouts::PROCESS_ATTEMPTS {
         let connection = port.dial_in_turn(timeouts::DIAL, protocol).await?;
-        let has_rival =
-            sockets.is_some_and(|own| port.sockets().is_some_and(|now| !now.is_subset(own)));
-        if !has_rival
-            || clock::within(
-                ACCEPT_TIMEOUT * attempt,
-                is_accepted_by(&connection, processes),
-            )
-            .await
-                == Some(true)
-        {
+        let is_wanted = match wanted {
+            Wanted::Any(own) if !has_rival(port, own) => return Ok(connection),
+            Wanted::Any(_) => &|_| true,
+            Wanted::One(is_wanted) => is_wanted,
+        };
+        let accepted = processes::accepted_socket(&connection);
+        let socket = clock::within(ACCEPT_TIMEOUT * attempt, accepted).await;
+        let holder = |socket| processes::holder(socket, processes.iter().copied());
+        if socket.flatten().and_then(holder).is_some_and(is_wanted) {
             return Ok(connection);
         }
         sleep(timeouts::PROCESS_DELAY_STEP * attempt).await;
@@ -49,36 +51,23 @@ pub(crate) async fn dial(
     ))
 }
 
-/// The listeners on a port that these processes own.
-pub(crate) fn own_sockets(port: &Target, processes: &[u32]) -> BTreeSet<u64> {
-    let is_own = |inode: &u64| {
-        processes
-            .iter()
-            .any(|pid| processes::has_socket(*pid, &[*inode].into()))
-    };
-    port.sockets()
-        .into_iter()
-        .flatten()
-        .filter(is_own)
-        .collect()
+/// Whether a port has other listeners than the worker's `own`, if any of those are known.
+fn has_rival(port: &Target, own: &Sockets) -> bool {
+    !own.is_empty() && port.sockets().is_some_and(|now| !now.is_subset(own))
 }
 
-/// Waits until any process has accepted a connection, and returns whether it is one of these.
-async fn is_accepted_by(connection: &Connection, processes: &[u32]) -> bool {
-    let Some(stream) = target::tcp(connection) else {
-        return true;
-    };
-    let mut backoff = ACCEPT_POLL;
-    while processes::accepted_socket(stream).is_none() && stream.peer_addr().is_ok() {
-        sleep(backoff.next_delay()).await;
-    }
-    processes::accepted_by(stream, processes).is_some()
+/// The listeners on a port that these processes own.
+pub(crate) fn own_sockets(port: &Target, processes: &[u32]) -> Sockets {
+    let all = port.sockets().unwrap_or_default();
+    let held = |pid: &u32| processes::sockets_among(*pid, &all);
+    processes.iter().flat_map(held).collect()
 }
 
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests {
     use super::*;
+    use crate::worker::target;
     use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
     use std::net::{Ipv4Addr, SocketAddr, TcpListener};
     use std::os::fd::OwnedFd;
@@ -112,7 +101,7 @@ mod tests {
                 }
             };
             let connection = tokio::select! {
-                connection = dial(&target, WorkerProtocol::Http1, &processes, Some(&sockets)) => connection.unwrap(),
+                connection = dial(&target, WorkerProtocol::Http1, &processes, Wanted::Any(&sockets)) => connection.unwrap(),
                 () = accept => unreachable!(),
             };
             let client = target::tcp(&connection).unwrap().local_addr().unwrap();

@@ -254,7 +254,6 @@ impl Target {
     }
 
     /// The listening sockets at each of its local addresses.
-    #[cfg(unix)]
     pub(crate) fn sockets_by_address(&self) -> Vec<BTreeSet<u64>> {
         let own = self.sockets().unwrap_or_default();
         let port = self

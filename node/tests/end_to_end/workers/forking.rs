@@ -1,18 +1,17 @@
-//! Servers with several processes, which are busy, defer their accepts, start more processes, or lose their sidecar.
+//! Servers with several processes, which are busy, replace processes, or lose their sidecar.
 
 use super::ordinary::{listens, serve, told};
 use super::shared;
 use crate::support::member::free;
 use crate::support::process::{self, Process};
-use crate::support::raw::{Answer, exchange};
+use crate::support::raw::{Answer, Connection, exchange};
 use crate::support::wait;
 use crate::support::worker::{Function, Sidecar, attached};
 use rustix::process::Signal;
 use serde_json::Value;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
-use std::io::Write as _;
-use std::net::{SocketAddrV4, TcpStream};
+use std::net::SocketAddrV4;
 use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
@@ -45,25 +44,23 @@ impl Server {
         })
     }
 
-    /// Starts `forking_server.py` in this mode, and its sidecar.
-    fn forking(name: &'static str, mode: &str) -> Option<(Self, Process)> {
-        let server = Self::start(name, &["forking_server", mode])?;
-        wait::until(WITHIN, "the server has forked", || {
-            server.process.output().contains("forked").then_some(())
-        });
+    /// Starts a server with this number of children, and its sidecar.
+    fn forking(name: &'static str, command: &[&str], children: usize) -> Option<(Self, Process)> {
+        let server = Self::start(name, command)?;
+        server.await_forks(children);
         let sidecar = server.sidecar(0);
         Some((server, sidecar))
     }
 
-    /// Waits until gunicorn has started this number of processes.
+    /// Waits until the server has started this number of processes.
     fn await_forks(&self, forks: usize) {
-        wait::until(WITHIN, "gunicorn has forked", || {
+        wait::until(WITHIN, "the server has forked", || {
             (self.process.output().matches("Booting worker").count() == forks).then_some(())
         });
     }
 
     fn sidecar(&self, number: u32) -> Process {
-        self.sidecar_with(number, &["--health", "http:/health"])
+        self.sidecar_with(number, &[])
     }
 
     fn sidecar_with(&self, number: u32, arguments: &[&str]) -> Process {
@@ -101,27 +98,48 @@ impl Server {
         exchange(node, "GET", path, &self.function.keys(id.as_slice()))
     }
 
-    /// Opens sessions until two processes have one. Returns each such process with one of its sessions, whose count is 1.
-    fn sessions_in_two_processes(&self) -> [(u64, String); 2] {
-        let mut sessions = BTreeMap::new();
-        wait::until(WITHIN, "two processes have a session", || {
-            let first = self.call("/", None);
-            let process = told(&first)["process"].as_u64().expect("a process id");
-            sessions.insert(process, first.header("nvcf-reqid").to_owned());
-            Vec::from_iter(sessions.clone()).try_into().ok()
-        })
+    /// Opens a session. Returns its id, and the process that has responded.
+    fn open(&self) -> (String, u32) {
+        let first = self.call("/", None);
+        (first.header("nvcf-reqid").to_owned(), process_of(&first))
     }
 
     fn count(&self, session: &str) -> Value {
         told(&self.call("/", Some(session)))["count"].clone()
     }
 
-    /// Asserts that the session of this first response counts on.
-    fn assert_continues(&self, first: &Answer) {
-        assert_eq!(told(first)["count"], 1);
-        for count in 2..=6 {
-            assert_eq!(self.count(first.header("nvcf-reqid")), count);
-        }
+    /// Runs `meanwhile` while a call of this session occupies a process. Also returns that call's response.
+    fn while_blocked<T>(&self, session: &str, meanwhile: impl FnOnce() -> T) -> (Answer, T) {
+        let marks = shared().data().join(format!("{}-marks", self.name));
+        fs::create_dir(&marks).expect("a new directory");
+        let release = marks.join("release");
+        let path = format!("/block{}", release.display());
+        thread::scope(|scope| {
+            let blocked = scope.spawn(|| self.call(&path, Some(session)));
+            wait::until(WITHIN, "a process is busy", || {
+                fs::read_dir(&marks).ok()?.next()?.ok()
+            });
+            let result = meanwhile();
+            fs::write(&release, "").expect("written");
+            (blocked.join().expect("a response"), result)
+        })
+    }
+
+    /// Whether a connection waits for the server to accept it.
+    fn has_backlog(&self) -> Option<()> {
+        let address: SocketAddrV4 = self.address.parse().expect("an IPv4 address");
+        let ip = u32::from_ne_bytes(address.ip().octets());
+        let listener = format!("{ip:08X}:{:04X} 00000000:0000 0A", address.port());
+        let table = fs::read_to_string("/proc/net/tcp").ok()?;
+        let queues = table.split_once(&listener)?.1.split_whitespace().next()?;
+        (!queues.ends_with(":00000000")).then_some(())
+    }
+
+    /// Calls `reuse_port_server.py` on a connection, which gets its own tunnel.
+    fn grpc(&self, connection: &Connection, session: Option<&str>) -> Answer {
+        let mut headers = vec![("content-type", "application/grpc-web")];
+        headers.extend(session.map(|id| ("nvcf-reqid", id)));
+        connection.exchange("POST", "/test.Counter/Count", &self.function.keys(&headers))
     }
 
     fn await_not_found(&self, session: &str) {
@@ -133,107 +151,103 @@ impl Server {
     }
 }
 
-#[test]
-fn c_rsm_7e_sessions_stay_in_one_process_of_a_server_that_defers_accepts() {
-    let _logs = shared().logs_on_panic();
-    let Some((server, _sidecar)) = Server::forking("deferring", "defer") else {
-        return;
-    };
-    // Each session's search blocks processes that the others need.
-    thread::scope(|scope| {
-        for _ in 0..8 {
-            scope.spawn(|| server.assert_continues(&server.call("/", None)));
-        }
-    });
+fn connect() -> Connection {
+    Connection::open(shared().client_address("us-east"))
+}
+
+/// The children that `forking_server.py` has started, oldest first.
+fn children_of(server: &Server) -> Vec<u32> {
+    let child = |line: &str| line.strip_prefix("Booting worker ")?.parse().ok();
+    server.process.output().lines().filter_map(child).collect()
+}
+
+fn process_of(response: &Answer) -> u32 {
+    let process = told(response)["process"].as_u64().expect("a process id");
+    process.try_into().expect("a process id")
 }
 
 #[test]
-fn c_rsm_7e_sessions_that_open_while_all_processes_are_busy_stay_in_theirs() {
+fn c_rsm_7e_idle_process_serves_a_call_beside_a_slow_one_of_its_session() {
     let _logs = shared().logs_on_panic();
-    let Some((server, _sidecar)) = Server::forking("all-busy", "plain") else {
+    let Some((server, _sidecar)) = Server::forking("idle", &["forking_server", "four"], 4) else {
         return;
     };
-    let marks = shared().data().join("all-busy-marks");
-    fs::create_dir(&marks).expect("a new directory");
-    let release = marks.join("release");
-    let block = format!("GET /block{} HTTP/1.0\r\n\r\n", release.display());
-    let address: SocketAddrV4 = server.address.parse().expect("an IPv4 address");
-    let ip = u32::from_ne_bytes(address.ip().octets());
-    let listener = format!("{ip:08X}:{:04X} 00000000:0000 0A", address.port());
-    let backlog = || {
-        let table = fs::read_to_string("/proc/net/tcp").ok()?;
-        let queues = table.split_once(&listener)?.1.split_whitespace().next()?;
-        u32::from_str_radix(queues.split_once(':')?.1, 16).ok()
-    };
-    thread::scope(|scope| {
-        let _blocking = [(); 4].map(|()| {
-            let mut connection = TcpStream::connect(address).expect("connected");
-            connection.write_all(block.as_bytes()).expect("written");
-            connection
-        });
-        let are_busy = wait::within(WITHIN, || {
-            (fs::read_dir(&marks).ok()?.count() == 4).then_some(())
-        });
-        let opens = [(); 8].map(|()| scope.spawn(|| server.call("/", None)));
-        let are_queued = wait::within(WITHIN, || backlog().filter(|length| *length >= 8));
-        // Longer than a dial waits for a process.
-        wait::emulate_delay(Duration::from_millis(500));
-        fs::write(&release, "").expect("written");
-        assert!(are_busy.is_some() && are_queued.is_some());
-        for first in opens.map(|open| open.join().expect("a response")) {
-            server.assert_continues(&first);
+    let (session, _) = server.open();
+    let (slow, quick) = server.while_blocked(&session, || server.call("/", Some(&session)));
+    assert_ne!(process_of(&slow), process_of(&quick));
+}
+
+/// Proves K-ATT-8d.
+#[test]
+fn c_rsm_7f_session_outlives_all_of_several_children_and_its_sidecar() {
+    let _logs = shared().logs_on_panic();
+    for (name, mode, children) in [("replaced", "four", 4), ("own-listeners", "own", 2)] {
+        let command = ["forking_server", mode];
+        let Some((server, sidecar)) = Server::forking(name, &command, children) else {
+            return;
+        };
+        let (session, _) = server.open();
+        sidecar.signal(Signal::TERM);
+        sidecar.wait(WITHIN);
+        let _sidecar = server.sidecar(1);
+        for (replaced, child) in children_of(&server).into_iter().enumerate() {
+            process::send(child, Signal::KILL);
+            server.await_forks(children + replaced + 1);
+            let newest = children_of(&server).pop();
+            wait::until(WITHIN, "the new process serves the session", || {
+                let process = process_of(&server.call("/", Some(&session)));
+                (Some(process) == newest).then_some(())
+            });
         }
-    });
+    }
 }
 
 #[test]
-fn c_rsm_7e_sessions_stay_in_their_processes_while_new_ones_start() {
+fn c_rsm_7f_queued_call_gets_no_response_from_the_successor_of_the_only_child() {
+    let _logs = shared().logs_on_panic();
+    let Some((server, _sidecar)) = Server::forking("only", &["forking_server", "one"], 1) else {
+        return;
+    };
+    let (session, child) = server.open();
+    let (_, queued) = server.while_blocked(&session, || {
+        thread::scope(|scope| {
+            let queued = scope.spawn(|| server.call("/", Some(&session)));
+            wait::until(WITHIN, "the call is queued", || server.has_backlog());
+            process::send(child, Signal::KILL);
+            queued.join().expect("a response")
+        })
+    });
+    assert_eq!(queued.status, 502, "{}", queued.text());
+    server.await_not_found(&session);
+    assert_ne!(server.open().1, child);
+}
+
+#[test]
+fn k_att_8d_session_survives_its_sidecar_only_if_the_only_child_does() {
     let _logs = shared().logs_on_panic();
     let command = ["gunicorn", "--workers", "1", "apps:wsgi", "--bind"];
-    let Some(server) = Server::start("growing", &command) else {
+    let Some((server, mut sidecar)) = Server::forking("one-child", &command, 1) else {
         return;
     };
-    server.await_forks(1);
-    let _sidecar = server.sidecar(0);
-    let first = server.call("/", None);
-    let mut counts = 2..;
-    let mut seen = BTreeSet::from([told(&first)["process"].as_u64()]);
-    // Each process gets its first connections before a health check has counted it, unless one falls into that moment.
-    for forks in 2..=4 {
-        server.process.signal(Signal::TTIN);
-        server.await_forks(forks);
-        wait::until(WITHIN, "the new process has a session", || {
-            let count = server.count(first.header("nvcf-reqid"));
-            assert_eq!(count.as_u64(), counts.next());
-            let opened = [(); 12].map(|()| server.call("/", None));
-            let is_new = |first: &&Answer| seen.insert(told(first)["process"].as_u64());
-            for first in opened.iter().filter(is_new) {
-                server.assert_continues(first);
-            }
-            (seen.len() == forks).then_some(())
-        });
+    let (session, child) = server.open();
+    // The second sidecar gets no call, and must still pass the session on.
+    for number in 1..=2 {
+        server.stop(sidecar, Signal::TERM, &[&session]);
+        sidecar = server.sidecar(number);
     }
-}
+    assert_eq!(server.count(&session), 2);
 
-#[test]
-fn c_rsm_7e_sessions_stay_in_one_process_of_a_server_that_forks_after_a_slow_start() {
-    let _logs = shared().logs_on_panic();
-    let Some(server) = Server::start("late-fork", &["forking_server", "late"]) else {
-        return;
-    };
-    // The default check passes without a response, after 15 s.
-    let _sidecar = server.sidecar_with(0, &[]);
-    let opens = thread::scope(|scope| {
-        let opens = [(); 4].map(|()| scope.spawn(|| server.call("/", None)));
-        // Longer than a dial waits for a process.
-        wait::emulate_delay(Duration::from_millis(500));
-        server.process.signal(Signal::USR1);
-        opens.map(|open| open.join().expect("a response"))
-    });
-    for first in opens {
-        server.assert_continues(&first);
-        server.assert_continues(&server.call("/", None));
-    }
+    server.stop(sidecar, Signal::KILL, &[&session]);
+    process::send(child, Signal::KILL);
+    server.await_forks(2);
+    let sidecar = server.sidecar(3);
+    server.await_not_found(&session);
+
+    let (session, _) = server.open();
+    server.stop(sidecar, Signal::TERM, &[&session]);
+    fs::remove_dir_all(&server.state_directory).expect("removed");
+    let _sidecar = server.sidecar(4);
+    server.await_not_found(&session);
 }
 
 #[test]
@@ -261,54 +275,57 @@ fn c_rsm_7_queued_call_survives_a_helper_that_exits_during_a_slow_start() {
 }
 
 #[test]
-fn c_rsm_7e_session_continues_on_a_server_that_forks_for_each_connection() {
+fn c_rsm_7f_session_continues_on_a_server_that_forks_for_each_connection() {
     let _logs = shared().logs_on_panic();
-    let Some((server, _sidecar)) = Server::forking("forks-each", "each") else {
+    let Some((server, _sidecar)) = Server::forking("each", &["forking_server", "each"], 1) else {
         return;
     };
     for _ in 0..4 {
-        let first = server.call("/", None);
-        assert_eq!(told(&first)["count"], 1);
+        let (session, _) = server.open();
         // Each child begins with the memory of its parent.
         for _ in 0..5 {
-            assert_eq!(server.count(first.header("nvcf-reqid")), 1);
+            assert_eq!(server.count(&session), 1);
         }
     }
 }
 
+/// Proves K-ATT-8d.
 #[test]
-fn k_att_8d_sessions_stay_in_their_processes_across_restarts_of_the_sidecar() {
+fn c_rsm_7e_grpc_sessions_stay_in_their_processes_and_end_with_them() {
     let _logs = shared().logs_on_panic();
-    let command = ["gunicorn", "--workers", "2", "apps:wsgi", "--bind"];
-    let Some(server) = Server::start("two-processes", &command) else {
+    let Some((server, sidecar)) = Server::forking("reuse-port", &["reuse_port_server"], 3) else {
         return;
     };
-    server.await_forks(2);
-    let mut sidecar = server.sidecar(0);
-    let sessions = server.sessions_in_two_processes();
-    let ids = sessions.each_ref().map(|(_, session)| session.as_str());
-    // The second sidecar gets no call, and must still pass the sessions on.
-    for number in 1..=2 {
-        server.stop(sidecar, Signal::TERM, &ids);
-        sidecar = server.sidecar(number);
-    }
-    for count in 2..=9 {
-        for (_, session) in &sessions {
-            assert_eq!(server.count(session), count);
+    let mut sessions = BTreeMap::new();
+    let sessions: [(u32, String); 2] = wait::until(WITHIN, "two processes have a session", || {
+        let first = server.grpc(&connect(), None);
+        let process = first.header("process").parse().expect("a process id");
+        sessions.insert(process, first.header("nvcf-reqid").to_owned());
+        Vec::from_iter(sessions.clone()).try_into().ok()
+    });
+    let assert_counts = |session: &str, counts: std::ops::Range<u32>| {
+        let connections = Vec::from_iter(counts.map(|count| (count, connect())));
+        for (count, connection) in &connections {
+            let response = server.grpc(connection, Some(session));
+            assert_eq!(response.header("count"), count.to_string(), "{response:?}");
         }
-    }
+    };
+    let await_not_found = |session: &str| {
+        wait::until(WITHIN, "the session has ended", || {
+            let response = server.grpc(&connect(), Some(session));
+            assert_eq!(response.header("count"), "");
+            (response.header("grpc-status") == "5").then_some(())
+        });
+    };
+    let [(exiting, lost), (_, kept)] = &sessions;
+    assert_counts(lost, 2..10);
 
-    server.stop(sidecar, Signal::KILL, &ids);
-    let [(exiting, lost), (_, kept)] = sessions;
-    process::send(exiting.try_into().expect("a process id"), Signal::KILL);
-    let sidecar = server.sidecar(3);
-    assert_eq!(server.count(&kept), 10);
-    server.await_not_found(&lost);
-
-    server.stop(sidecar, Signal::TERM, &[&kept]);
-    fs::remove_dir_all(&server.state_directory).expect("removed");
-    let _sidecar = server.sidecar(4);
-    server.await_not_found(&kept);
+    server.stop(sidecar, Signal::TERM, &[lost, kept]);
+    let _sidecar = server.sidecar_with(1, &["--health", "tcp"]);
+    assert_counts(lost, 10..18);
+    process::send(*exiting, Signal::KILL);
+    await_not_found(lost);
+    assert_counts(kept, 2..10);
 }
 
 #[test]
@@ -321,7 +338,8 @@ fn k_att_8d_session_of_a_server_with_a_forked_helper_survives_the_sidecar() {
     let first = server.call("/", None);
     assert_eq!(first.status, 200, "{}", first.text());
     let session = first.header("nvcf-reqid");
-    server.stop(sidecar, Signal::TERM, &[session]);
+    sidecar.signal(Signal::TERM);
+    sidecar.wait(WITHIN);
     let _sidecar = server.sidecar(1);
     assert_eq!(server.call("/", Some(session)).status, 200);
 }

@@ -103,8 +103,7 @@ fn c_rsm_7_k_hlt_1_unmodified_python_servers_are_workers() {
         let address = free();
         let port = address.rsplit(':').next().expect("a port");
         let arguments = match name {
-            // Two processes share the port: a session stays with one of them.
-            "uvicorn" => vec![name, "--workers", "2", "--port", port, app],
+            "uvicorn" => vec![name, "--port", port, app],
             "http.server" => vec![name, port, "--bind", "127.0.0.1"],
             _ => vec![name, "--bind", &address, app],
         };

@@ -50,9 +50,19 @@ pub fn command_line(pid: u32) -> Vec<u8> {
 
 /// The real user of a process.
 pub fn process_user(pid: u32) -> Option<u32> {
+    status_number(pid, "Uid:")
+}
+
+/// The parent of a process; 0 if that is outside this PID namespace.
+pub fn parent(pid: u32) -> Option<u32> {
+    status_number(pid, "PPid:")
+}
+
+/// The first number of a field in proc_pid_status(5).
+fn status_number(pid: u32, field: &str) -> Option<u32> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let users = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
-    users.split_whitespace().next()?.parse().ok()
+    let numbers = status.lines().find_map(|line| line.strip_prefix(field))?;
+    numbers.split_whitespace().next()?.parse().ok()
 }
 
 /// The user who may list a process's open files. That is root if the process has changed its user.

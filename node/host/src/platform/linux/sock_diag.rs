@@ -29,9 +29,7 @@ const ALL: u16 = 0x301;
 const IPV4: u8 = 2;
 const IPV6: u8 = 10;
 
-/// The states of a socket: TCP_ESTABLISHED, TCP_SYN_RECV and TCP_LISTEN. With `TCP_DEFER_ACCEPT`, the second lasts until data arrives.
-const ESTABLISHED: u8 = 1;
-const SYN_RECEIVED: u8 = 3;
+/// The state TCP_LISTEN of a socket.
 const LISTENS: u8 = 10;
 
 /// The offsets of a message's length and type, and of the socket's family, state, port, address, user and inode. A header of
@@ -78,15 +76,6 @@ pub(super) fn connected(from: SocketAddr, to: SocketAddr) -> Result<Option<u64>,
     let mut buffer = [0; 512];
     let response = lookup([from, to], 0, &mut buffer)?;
     Ok(response.and_then(inode))
-}
-
-/// Whether the socket that is connected from one address to another is open, and no process has accepted it.
-pub(super) fn is_queued(from: SocketAddr, to: SocketAddr) -> bool {
-    let mut buffer = [0; 512];
-    lookup_any([from, to], 0, &mut buffer).is_ok_and(|response| {
-        matches!(response.get(STATE), Some(&(ESTABLISHED | SYN_RECEIVED)))
-            && inode(response).is_none()
-    })
 }
 
 /// The user of the socket that is connected from one address to another, or else of the listener at `from`. `None` if no process has it.
@@ -293,9 +282,7 @@ mod tests {
             let client = TcpStream::connect(at).unwrap();
             let from = client.local_addr().unwrap();
             assert_eq!(connected(at, from), Ok(None), "{bound}");
-            assert!(is_queued(at, from), "{bound}");
             let (server, _) = listener.accept().unwrap();
-            assert!(!is_queued(at, from) && !is_queued(at, at), "{bound}");
             assert_eq!(connected(from, at), Ok(Some(own(&client))), "{bound}");
             assert_eq!(connected(at, from), Ok(Some(own(&server))), "{bound}");
             assert_eq!(connected(at, at), Ok(None), "{bound}");

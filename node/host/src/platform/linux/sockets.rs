@@ -24,11 +24,6 @@ pub fn accepted_socket(ours: SocketAddr, theirs: SocketAddr) -> Option<u64> {
         .unwrap_or_else(|_| tables().find_map(|table| other_end(&table, ours, theirs)))
 }
 
-/// Whether a local connection waits for a process to accept it. Always false in some sandboxes.
-pub fn is_queued(ours: SocketAddr, theirs: SocketAddr) -> bool {
-    sock_diag::is_queued(theirs, ours)
-}
-
 /// The kernel's view of the peer of our connection; `None` once that has closed, and in some sandboxes.
 pub fn peer_state(ours: SocketAddr, theirs: SocketAddr) -> Option<PeerState> {
     sock_diag::peer_state(ours, theirs)

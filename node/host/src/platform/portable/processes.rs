@@ -14,6 +14,11 @@ pub fn process_user(_pid: u32) -> Option<u32> {
 }
 
 /// No processes are visible.
+pub fn parent(_pid: u32) -> Option<u32> {
+    None
+}
+
+/// No processes are visible.
 pub fn inspecting_user(_pid: u32) -> Option<u32> {
     None
 }

@@ -35,11 +35,6 @@ pub fn accepted_socket(_ours: SocketAddr, _theirs: SocketAddr) -> Option<u64> {
 }
 
 /// No sockets are visible.
-pub fn is_queued(_ours: SocketAddr, _theirs: SocketAddr) -> bool {
-    false
-}
-
-/// No sockets are visible.
 pub fn sockets_of(_pid: u32) -> impl Iterator<Item = u64> {
     iter::empty()
 }

@@ -15,10 +15,11 @@ use super::{
     Mode, OF_SIDECAR, ORIGIN, PREFIX, Variables, check_report, failed, hide_proxy, say,
     service_arguments, usage,
 };
+use crate::check::Findings;
 use crate::credentials::{KEY_VARIABLE, PROXY_VARIABLE, TOKEN_VARIABLE, read_token};
 use crate::worker::first_start::SERVICE_VARIABLE;
 use crate::worker::users;
-use crate::{Options, Stop, check};
+use crate::{Options, Stop};
 use activate::{ServiceFiles, is_listening};
 use clap::{Args as _, FromArgMatches as _};
 use pontoon_net::text::shell_word;
@@ -101,6 +102,10 @@ impl Service {
 
     fn options(&self) -> Option<Options> {
         parse(&unit::arguments(&fs::read_to_string(&self.unit).ok()?)?)
+    }
+
+    fn user(&self) -> Option<User> {
+        User::find(&unit::value(&fs::read_to_string(&self.unit).ok()?, "User")?)
     }
 
     /// The installed services with the `--name` of these options, and their addresses.
@@ -277,16 +282,11 @@ pub(crate) fn install(options: Options) -> Result<(), Stop> {
     }
     variables.insert(users::VARIABLE.to_owned(), server::users(&options, &all));
     let service = Service::for_installation(&options);
-    let user = match &options.user {
-        Some(name) => User::of(Some(name))?,
-        None => {
-            let mut checked = service
-                .plan()
-                .map(|(plan, _)| plan.variables)
-                .unwrap_or_default();
-            checked.extend(variables.clone());
-            server::needed_user(&options, &arguments, &checked)?
-                .map_or_else(|| User::of(None), Ok)?
+    let user = match (&options.user, service.user()) {
+        (Some(name), _) => User::of(Some(name))?,
+        (None, Some(installed)) => installed,
+        (None, None) => {
+            server::user(&options, &arguments, &variables).map_or_else(|| User::of(None), Ok)?
         }
     };
     if !options.command.is_empty() {
@@ -461,10 +461,13 @@ fn apply(
             .iter()
             .try_for_each(|path| fs::set_permissions(path, fs::Permissions::from_mode(0o755)))
     };
-    let report = stage()
-        .map_err(failed(&staged))
-        .and_then(|()| run_check(&staged, &plan, user));
-    let report = report.inspect_err(|_| {
+    let check = || {
+        stage().map_err(failed(&staged))?;
+        let findings = run_check(&staged, &plan, user)?;
+        server::check_processes(&plan.options, &findings, service.unit.exists())?;
+        Ok::<_, Stop>(findings)
+    };
+    let findings = check().inspect_err(|_| {
         let _or_absent = fs::remove_file(&staged);
         let _or_in_use = fs::remove_dir(&service.directory);
     })?;
@@ -487,17 +490,15 @@ fn apply(
         let is_same = |(old, name): (Plan, String)| {
             name == user.name && old.arguments == plan.arguments && token(&old) == token(&plan)
         };
-        let is_identified = report.contains(check::IDENTIFIED)
-            && !(report.contains(check::BY_LISTENER) && needs_visible_process(&service.binary()));
         let is_unchanged = service.plan().is_some_and(is_same);
         say(
-            if report.contains(check::STATELESS)
+            if findings.is_stateless
                 && service
                     .plan()
                     .is_none_or(|(old, _)| token(&old) == token(&plan))
             {
                 "Restarting the sidecar, once its calls have ended."
-            } else if is_identified && options.on_end.is_none() && is_unchanged {
+            } else if findings.is_identified && options.on_end.is_none() && is_unchanged {
                 "Restarting the sidecar. Its sessions are kept."
             } else {
                 "Restarting the sidecar. Its sessions may end, after up to --drain-timeout. They are kept if the options and the token \
@@ -538,7 +539,7 @@ pub(crate) fn uninstall(options: &Options) -> Result<(), Stop> {
 }
 
 /// Runs `--check` as the service's user.
-fn run_check(binary: &Path, plan: &Plan, user: &User) -> Result<String, Stop> {
+fn run_check(binary: &Path, plan: &Plan, user: &User) -> Result<Findings, Stop> {
     let mut command = Command::new(binary);
     command
         .args(["sidecar", "--check", "--any-node"])
@@ -556,12 +557,6 @@ fn run_check(binary: &Path, plan: &Plan, user: &User) -> Result<String, Stop> {
         .output()
         .map_err(failed(binary))?;
     check_report(&output)
-}
-
-/// Whether a binary is of a release up to 0.7.0, which can't identify a worker by its listener.
-fn needs_visible_process(binary: &Path) -> bool {
-    let version = run(&binary.to_string_lossy(), &["--version"]).unwrap_or_default();
-    (1..=7).any(|minor| version.starts_with(&format!("pontoon 0.{minor}.")))
 }
 
 /// Runs a program that must succeed, and returns its output.

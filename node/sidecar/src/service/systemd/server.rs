@@ -1,11 +1,13 @@
-//! Inspects the running server during an installation: the users who may serve (K-USR-1), and the user that the service needs in
-//! order to see the server's processes (K-USR-2).
+//! Inspects the running server during an installation: the users who may serve (K-USR-1), and the processes that share its port (K-USR-2).
 
-use super::user::{DEFAULT_USER, User};
+use super::user::User;
 use super::{OF_SIDECAR, Stop, Variables, say, usage};
+use crate::Options;
+use crate::check::Findings;
+use crate::service::parse_check;
 use crate::worker::identity::processes;
+use crate::worker::shared_port::{self, HIDDEN, HIDDEN_ADVICE};
 use crate::worker::target::Target;
-use crate::{Options, check};
 use pontoon_net::platform;
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -34,79 +36,58 @@ pub(super) fn users(options: &Options, of_installer: &Variables) -> String {
     Vec::from_iter(users.iter().map(u32::to_string)).join(",")
 }
 
-/// The server's user, if the service must run as that: the version has sessions, and several processes share the worker's port.
+/// The main port, unless the sidecar runs a command, whose listener doesn't exist yet.
+fn running_port(options: &Options) -> Option<Target> {
+    ports(options).next().filter(|_| options.command.is_empty())
+}
+
+/// The server's user, if the service should run as that. With several processes, the listener can outlive a restart, so the sidecar
+/// must see them to detect one. That matters only with sessions, and is not worth running as root.
+pub(super) fn user(options: &Options, arguments: &[String], variables: &Variables) -> Option<User> {
+    let port = running_port(options)?;
+    // The check also starts a server with socket activation. The service's own check reports its failure.
+    if !has_sessions(arguments, variables) {
+        return None;
+    }
+    let owners = Some(processes::at_one_address(&port)).filter(|owners| owners.len() > 1)?;
+    let users = processes::leaves(&owners).into_iter();
+    let users = BTreeSet::from_iter(users.filter_map(platform::inspecting_user));
+    let uid = users.first().filter(|uid| users.len() == 1 && **uid != 0)?;
+    let user = User::find(&uid.to_string())?;
+    say(&format!(
+        "The sidecar gets the server's user, {}, so that it sees the server's processes, and detects their restart.",
+        user.name
+    ));
+    Some(user)
+}
+
+/// Says so if several processes share the port of a version with sessions. `findings` are those of the service's user.
 ///
 /// # Errors
 ///
-/// If only root can see those processes, or they share a Unix socket.
-pub(super) fn needed_user(
+/// If that user can't keep the sessions of a gRPC server in their processes, unless the service `is_installed` already.
+pub(super) fn check_processes(
     options: &Options,
-    arguments: &[String],
-    variables: &Variables,
-) -> Result<Option<User>, Stop> {
-    let Some(port) = ports(options).next().filter(|_| options.command.is_empty()) else {
-        return Ok(None);
+    findings: &Findings,
+    is_installed: bool,
+) -> Result<(), Stop> {
+    let Some(port) = running_port(options).filter(|_| !findings.is_stateless) else {
+        return Ok(());
     };
-    // The check also starts a server with socket activation. The service's own check reports its failure.
-    if !has_sessions(arguments, variables) {
-        return Ok(None);
-    }
-    if let Some(path) = options.worker.strip_prefix("unix:")
-        && processes::acceptors(&processes::owners(&unix_listeners(path), &[])).len() > 1
+    // One process may have several listeners too, as Envoy has.
+    if findings.hides_grpc_processes
+        && processes::listen_separately(&port, &processes::at_one_address(&port))
     {
-        return Err(usage(&format!(
-            "nothing was changed. Several processes listen on {port}, and the sidecar can keep each session in one only behind a TCP port: \
-             give the server one, or publish a server without state with --stateless"
-        )));
+        if !is_installed {
+            return Err(usage(&format!(
+                "nothing was changed: {HIDDEN}; {HIDDEN_ADVICE}"
+            )));
+        }
+        say(&format!("Warning: {HIDDEN}; {HIDDEN_ADVICE}."));
+    } else if let Some(line) = shared_port::describe(&port, findings.separates_sessions) {
+        say(&format!("Note: {line}."));
     }
-    // Docker has a process for each IP version, but only one of them gets a connection.
-    let mut by_address = port
-        .sockets_by_address()
-        .into_iter()
-        .map(|sockets| processes::owners(&sockets, &[]));
-    let Some(owners) = by_address.find(|owners| owners.len() > 1) else {
-        return Ok(None);
-    };
-    let users = BTreeSet::from_iter(
-        processes::acceptors(&owners)
-            .into_iter()
-            .filter_map(platform::inspecting_user),
-    );
-    let why = format!(
-        "Several processes listen on {port}, and the sidecar must see them to keep each session in one"
-    );
-    // The installation can't tell these servers from those whose processes share the connections.
-    let exception = format!(
-        "If only their parent accepts connections, or they only forward calls, add --user {DEFAULT_USER} instead"
-    );
-    let user = users
-        .first()
-        .filter(|uid| users.len() == 1 && **uid != 0)
-        .and_then(|uid| User::find(&uid.to_string()));
-    let user = user.ok_or_else(|| {
-        usage(&format!(
-            "nothing was changed. {why}, which only root can: add --user root, or publish a server without state with --stateless. {exception}"
-        ))
-    })?;
-    say(&format!(
-        "{why}. So it runs as their user, {}. Sessions then end with their process. {exception}.",
-        user.name
-    ));
-    Ok(Some(user))
-}
-
-/// The inodes of the listening Unix sockets with this path. See proc_net(5).
-fn unix_listeners(path: &str) -> BTreeSet<u64> {
-    const LISTENS: &str = "00010000";
-    let table = std::fs::read("/proc/net/unix").unwrap_or_default();
-    let inode = |line: &str| match Vec::from_iter(line.strip_suffix(path)?.split_whitespace())[..] {
-        [_, _, _, LISTENS, _, _, inode] => inode.parse().ok(),
-        _ => None,
-    };
-    String::from_utf8_lossy(&table)
-        .lines()
-        .filter_map(inode)
-        .collect()
+    Ok(())
 }
 
 /// Whether `--check` passes, and finds a version with sessions.
@@ -120,8 +101,6 @@ fn has_sessions(arguments: &[String], variables: &Variables) -> bool {
         .env_clear()
         .envs(variables)
         .output();
-    output.is_ok_and(|output| {
-        output.status.success()
-            && !String::from_utf8_lossy(&output.stdout).contains(check::STATELESS)
-    })
+    let findings = output.ok().and_then(|output| parse_check(&output).1);
+    findings.is_some_and(|findings| !findings.is_stateless)
 }

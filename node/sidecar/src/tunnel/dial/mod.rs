@@ -1,8 +1,7 @@
-//! Opens a tunnel: connects to the worker's [`process`] and to the entry node, sends CONNECT, and copies bytes both ways
+//! Opens a tunnel: connects to the worker and to the entry node, sends CONNECT, and copies bytes both ways
 //! ([`splice`]). If the tunnel's link fails, its [`keeper`] resumes it with a [`redial`].
 
 mod keeper;
-mod process;
 mod redial;
 mod splice;
 
@@ -13,9 +12,11 @@ use pontoon_net::on_wake::OnWake;
 use super::routes::Route;
 use crate::timeouts;
 use crate::transport::ConnectOptions;
+use crate::worker::identity::owners::Layout;
 use crate::worker::identity::{DialCheck, Observation, Platform, Verdict};
 use crate::worker::protocol::Support;
-use crate::worker::reuse_port;
+use crate::worker::reuse_port::{self, Wanted};
+use crate::worker::target::Connection;
 use bytes::BytesMut;
 use futures::StreamExt as _;
 use futures::future::OptionFuture;
@@ -34,7 +35,6 @@ use pontoon_proto::id::{RequestId, WorkerId};
 use pontoon_proto::link::{Frame, RoundTrip};
 use pontoon_proto::ticket::Ticket;
 use pontoon_proto::worker::OpenTunnel;
-use process::WorkerConnection;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -165,7 +165,7 @@ pub(crate) enum FirstLink {
 pub(crate) struct Dialed<'a> {
     pub(crate) registration: Registration<'a>,
     pub(crate) link: FirstLink,
-    pub(crate) worker: WorkerConnection,
+    pub(crate) worker: Connection,
 }
 
 /// The status of a rejected CONNECT.
@@ -246,11 +246,11 @@ pub(crate) async fn dial<'a>(
     })
 }
 
-/// Connects to the worker. If several processes share its main port, all connections of a session go to one of them.
+/// Connects to the worker.
 pub(crate) async fn dial_worker(
     incarnation: &WorkerIncarnation,
     order: &TunnelRequest,
-) -> Result<WorkerConnection, String> {
+) -> Result<Connection, String> {
     if incarnation.lock().ended {
         return Err("the worker is dead".to_owned());
     }
@@ -258,24 +258,9 @@ pub(crate) async fn dial_worker(
         incarnation.worker.doubt();
     }
     incarnation.model_reads.finished().await;
-    let session = order.session();
-    // Any process may serve a stateless call.
-    let processes = session
-        .map(|id| incarnation.processes(id).0)
-        .unwrap_or_default();
     let dial = async {
-        let connection = match &incarnation.settings.grpc_worker {
-            Some(port) if order.is_grpc => {
-                let find = || reuse_port::own_sockets(port, &processes);
-                let sockets = session.map(|_| incarnation.grpc_sockets.get_or_init(find));
-                reuse_port::dial(port, WorkerProtocol::Http2, &processes, sockets)
-                    .await
-                    .map(WorkerConnection::Ready)
-                    .map_err(of_worker)
-            }
-            _ => process::dial(incarnation, session, &processes).await,
-        }?;
-        if was_restarted(incarnation, session).await {
+        let connection = dial_port(incarnation, order).await.map_err(of_worker)?;
+        if was_restarted(incarnation, order.session()).await {
             return Err("the worker was restarted".to_owned());
         }
         Ok(connection)
@@ -283,6 +268,35 @@ pub(crate) async fn dial_worker(
     clock::within(timeouts::DIAL, dial)
         .await
         .ok_or_else(|| "connection to the worker timed out".to_owned())?
+}
+
+/// Connects to the port for this kind of tunnel. The server chooses the process, except as in [`reuse_port`].
+async fn dial_port(
+    incarnation: &WorkerIncarnation,
+    order: &TunnelRequest,
+) -> io::Result<Connection> {
+    let worker = &incarnation.worker;
+    let grpc_port = incarnation.settings.grpc_worker.as_ref();
+    let (port, protocol) = match grpc_port {
+        Some(port) if order.is_grpc => (port, WorkerProtocol::Http2),
+        Some(_) => (&worker.target, WorkerProtocol::Http1),
+        None => (&worker.target, worker.protocol()),
+    };
+    let identity = incarnation.identity();
+    let Some((id, own)) = order.session().zip(identity.own_sockets()) else {
+        return port.dial_in_turn(timeouts::DIAL, protocol).await;
+    };
+    let processes = identity.owners();
+    let has_session = |process| incarnation.settle(id, process);
+    let wanted = if grpc_port.is_some() && order.is_grpc {
+        let find = || reuse_port::own_sockets(port, processes);
+        Wanted::Any(incarnation.grpc_sockets.get_or_init(find))
+    } else if identity.layout() == Layout::Separate {
+        Wanted::One(&has_session)
+    } else {
+        Wanted::Any(own)
+    };
+    reuse_port::dial(port, protocol, processes, wanted).await
 }
 
 /// Detects a restart since the last health check.

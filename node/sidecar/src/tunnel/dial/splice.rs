@@ -1,15 +1,15 @@
 //! Copies a tunnel's bytes between the node and the worker without parsing them, and propagates half-closes and resets.
 
 use super::TunnelRequest;
-use super::process::{self, WorkerConnection};
 use crate::incarnation::WorkerIncarnation;
 use crate::tunnel::attempts::Attempt;
-use crate::worker::target;
+use crate::worker::target::{self, Connection};
 use futures::FutureExt as _;
-use futures::future::FusedFuture as _;
+use futures::future::{FusedFuture as _, OptionFuture};
 use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_net::link;
+use pontoon_net::on_wake::OnWake;
 use pontoon_net::socket::ResetLatch;
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -43,13 +43,23 @@ enum Broken {
     Writing(io::Error),
 }
 
+/// Returns if the server's only child exits without having sent a byte. The connection may still be in the listener's backlog, and the
+/// next child would respond without the session's state.
+async fn orphaned(incarnation: &WorkerIncarnation, received: &AtomicU64) -> io::Error {
+    OnWake::new(incarnation.child_exited.cancelled()).await;
+    if received.load(Ordering::Relaxed) > 0 {
+        std::future::pending().await
+    }
+    io::Error::other("the worker was restarted")
+}
+
 /// Copies bytes until both sides have finished. If one fails, the other is reset.
 ///
 /// A worker may respond and close before it has the whole request. That response is still delivered.
 pub(super) async fn splice(
     incarnation: &WorkerIncarnation,
     mut node: link::Stream,
-    worker: WorkerConnection,
+    worker: Connection,
     order: &TunnelRequest,
     attempt: Option<&Attempt>,
 ) {
@@ -58,24 +68,9 @@ pub(super) async fn splice(
     counters.tunnels_opened.add();
     let _open = counters.tunnels_open.enter();
     let started = clock::now();
-    let (worker, sent) = match worker {
-        WorkerConnection::Ready(worker) => (worker, 0),
-        WorkerConnection::Queued(worker, search) => {
-            let id = search.id;
-            match Box::pin(process::confirm(
-                incarnation,
-                search,
-                worker,
-                &mut node,
-                attempt,
-            ))
-            .await
-            {
-                Ok(confirmed) => confirmed,
-                Err(error) => return tracing::info!(session = %id, error, "a tunnel failed"),
-            }
-        }
-    };
+    let has_state = order
+        .session()
+        .is_some_and(|id| incarnation.continues_in_child(id));
 
     let detected = &incarnation.worker;
     let silence = &detected.silence;
@@ -90,7 +85,7 @@ pub(super) async fn splice(
             silence.on_output(data, *last_input.lock(), clock::now());
         }
     });
-    let sent = AtomicU64::new(sent);
+    let sent = AtomicU64::new(0);
     let received = AtomicU64::new(0);
     let has_node_finished = AtomicBool::new(false);
     let reset = ResetLatch::default();
@@ -109,7 +104,13 @@ pub(super) async fn splice(
         };
         let downward = async {
             let connection = detected.connections.token();
-            let copied = copy(from_worker, &mut to_node, &received, None).await;
+            let orphaned = has_state.then(|| Box::pin(orphaned(incarnation, &received)));
+            let copied = tokio::select! {
+                // The child may have responded just before its exit.
+                biased;
+                copied = copy(from_worker, &mut to_node, &received, None) => copied,
+                Some(error) = OptionFuture::from(orphaned) => Err(Broken::Reading(error)),
+            };
             drop(connection);
             // A forwarder that has lost its server closes a new connection first, and without a byte.
             if received.load(Ordering::Relaxed) == 0

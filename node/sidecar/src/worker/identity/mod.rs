@@ -6,15 +6,16 @@
 //! | module | observes |
 //! | --- | --- |
 //! | [`listener`] | the sockets that listen on the worker's port |
-//! | [`processes`] | the processes behind those sockets, and their exits |
-//! | [`reuse_port`](super::reuse_port) | the process that has accepted a connection, if a second server shares the port |
+//! | [`processes`], [`owners`] | the processes behind those sockets, and their exits |
+//! | [`reuse_port`](super::reuse_port) | the process that has accepted a connection, if the port has several listeners |
 //! | [`remote`](super::remote) | the port of a worker without visible sockets |
 
 pub(crate) mod listener;
+pub(crate) mod owners;
 pub(crate) mod processes;
 
+use owners::{Layout, Owners};
 use pontoon_proto::key;
-use processes::Owners;
 use std::collections::BTreeSet;
 
 /// The ids of a port's listening sockets; see [`listener`].
@@ -57,10 +58,11 @@ pub(crate) enum Identity {
     /// The inodes of the listeners and their processes, on Linux.
     Processes {
         sockets: Sockets,
-        /// All processes that have the sockets.
+        /// The server's processes that have any of the sockets.
         owners: Vec<u32>,
-        /// Those of them that presumably accept connections. Any of the others may do so too.
-        acceptors: Vec<u32>,
+        /// The sockets that they have.
+        own: Sockets,
+        layout: Layout,
     },
 }
 
@@ -90,7 +92,7 @@ pub(crate) enum Verdict {
     Closed,
     /// Another server listens.
     Restarted,
-    /// The worker's only process, which had this id, has exited. Its listener may still be open.
+    /// The worker's main or last process, which had this id, has exited. Its listener may still be open.
     Exited(u32),
 }
 
@@ -116,11 +118,12 @@ impl Identity {
             (Self::ProcessIds(_), _) => self.clone(),
             (_, None) => Self::Port,
             (_, Some(ids)) if platform != Platform::Linux => Self::ProcessIds(ids),
-            (_, Some(sockets)) if owners.all().is_empty() => Self::Listeners(sockets),
+            (_, Some(sockets)) if owners.pids.is_empty() => Self::Listeners(sockets),
             (_, Some(sockets)) => Self::Processes {
                 sockets,
-                owners: owners.all().to_vec(),
-                acceptors: owners.acceptors(),
+                owners: owners.pids.clone(),
+                own: owners.own.clone(),
+                layout: owners.layout,
             },
         }
     }
@@ -159,11 +162,16 @@ impl Identity {
                     Verdict::Closed
                 }
             }
-            // With several processes, only the sessions of the one that has exited end.
-            Observation::Owners(now) => match self.acceptors() {
-                [only] if !now.contains(only) => Verdict::Exited(*only),
-                _ => Verdict::Same,
-            },
+            Observation::Owners(now) => {
+                let main = self.layout().main_process();
+                let needed = main.as_ref().map_or(self.owners(), std::slice::from_ref);
+                match needed.first() {
+                    Some(pid) if !needed.iter().any(|pid| now.contains(pid)) => {
+                        Verdict::Exited(*pid)
+                    }
+                    _ => Verdict::Same,
+                }
+            }
         }
     }
 
@@ -183,7 +191,7 @@ impl Identity {
             Self::Processes {
                 sockets, owners, ..
             } if owners.len() == 1 => (processes::identity(owners[0])?, sockets),
-            // Only a successor that also sees several processes looks up which of them has a session.
+            // The processes may change, so the successor looks up those of the sessions (K-ATT-8d).
             Self::Processes { sockets, .. } => {
                 (format!("several {}", processes::boot_id()?), sockets)
             }
@@ -191,10 +199,6 @@ impl Identity {
             Self::Port | Self::ProcessIds(_) => return None,
         };
         Some(key::hash(&format!("{origin} {sockets:?}")))
-    }
-
-    pub(crate) fn has_several_processes(&self) -> bool {
-        self.owners().len() > 1
     }
 
     pub(crate) fn sockets(&self) -> Option<&Sockets> {
@@ -206,7 +210,7 @@ impl Identity {
         }
     }
 
-    /// The visible processes that may get a session.
+    /// The visible processes that have a listener.
     pub(crate) fn owners(&self) -> &[u32] {
         match self {
             Self::Processes { owners, .. } => owners,
@@ -214,11 +218,18 @@ impl Identity {
         }
     }
 
-    /// The visible processes that accept connections.
-    pub(crate) fn acceptors(&self) -> &[u32] {
+    /// The listeners of the visible processes.
+    pub(crate) fn own_sockets(&self) -> Option<&Sockets> {
         match self {
-            Self::Processes { acceptors, .. } => acceptors,
-            _ => &[],
+            Self::Processes { own, .. } => Some(own),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn layout(&self) -> Layout {
+        match self {
+            Self::Processes { layout, .. } => *layout,
+            _ => Layout::Unknown,
         }
     }
 }
@@ -228,11 +239,37 @@ mod tests {
     use super::Verdict::{Busy, Closed, Exited, Restarted, Same};
     use super::*;
 
-    fn processes(acceptors: &[u32]) -> Identity {
+    fn with_layout(owners: &[u32], layout: Layout) -> Identity {
         Identity::Processes {
             sockets: [1].into(),
-            owners: acceptors.to_vec(),
-            acceptors: acceptors.to_vec(),
+            owners: owners.to_vec(),
+            own: Sockets::new(),
+            layout,
+        }
+    }
+
+    fn processes(owners: &[u32]) -> Identity {
+        with_layout(owners, Layout::Unknown)
+    }
+
+    #[test]
+    fn c_rsm_7f_exit_of_the_main_or_the_last_process_is_a_restart() {
+        let layouts = [
+            Layout::Parent(7),
+            Layout::OnlyChild(8),
+            Layout::Siblings,
+            Layout::Separate,
+        ];
+        for (now, expected) in [
+            (&[7, 8, 9][..], [Same; 4]),
+            (&[7, 9], [Same, Exited(8), Same, Same]),
+            (&[8, 9], [Exited(7), Same, Same, Same]),
+            (&[9], [Exited(7), Exited(8), Exited(7), Exited(7)]),
+        ] {
+            let judge = |layout| {
+                with_layout(&[7, 8], layout).judge(Platform::Linux, Observation::Owners(now))
+            };
+            assert_eq!(layouts.map(judge), expected, "{now:?}");
         }
     }
 
@@ -299,8 +336,10 @@ mod tests {
 
     #[test]
     fn identity_follows_the_listeners_only_on_linux() {
-        let first = |platform, owners| {
-            Identity::Port.updated(platform, Some([1].into()), &Owners::of(owners))
+        let first = |platform, pids: &[u32]| {
+            let mut owners = Owners::default();
+            owners.pids = pids.to_vec();
+            Identity::Port.updated(platform, Some([1].into()), &owners)
         };
         assert_eq!(first(Platform::Linux, &[7]), processes(&[7]));
         for (platform, expected) in [

@@ -1,125 +1,40 @@
-//! Finds the processes behind a local worker's port, and watches for their exit.
+//! Looks up the processes behind a local worker's port. [`super::owners`] follows them over time.
 //!
-//! A forking server, such as gunicorn or uvicorn with workers, has several processes on one port, each with its own
-//! memory. So all connections of a session must be accepted by the same process, and the session ends when that process
-//! exits, although the port stays open. A process's sockets are visible only to the same user on the same machine or in
-//! the same container, and only on Linux.
+//! A process's sockets are visible only to the same user on the same machine or in the same container, and only on Linux.
 
-use pontoon_net::platform::{self, ExitWatch, children};
-use pontoon_net::socket::{TcpStream, simulated};
+use super::Sockets;
+use crate::worker::target::{self, Connection, Target};
+use pontoon_net::platform::{self, ExitWatch, children, parent};
+use pontoon_net::socket::simulated;
+use pontoon_proto::backoff::Backoff;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// The number of times that a new worker's processes are recounted, and the delay before each recount.
-const FORK_RECOUNTS: u32 = 4;
-const FORK_RECOUNT_DELAY: Duration = Duration::from_millis(50);
+/// The delays between checks for the process that has accepted a connection.
+const ACCEPT_POLL: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(20));
 
-/// Follows the processes that have one worker's listening sockets.
-#[derive(Default)]
-pub(crate) struct Owners {
-    pids: Vec<u32>,
-    /// Whether there was only one at the first response. If so, that process accepts connections itself.
-    is_single: Option<bool>,
-    /// The process that was alone at the first count.
-    first: Option<u32>,
-    exits: Exits,
-    /// No exit has been reported since they last changed.
-    is_watching: bool,
+/// The visible processes that have one of these sockets open, sorted, without those of a reverse proxy.
+pub(crate) fn owners(sockets: &Sockets, known: &[u32]) -> Vec<u32> {
+    let mut owners = holders(sockets, known);
+    if simulated::network().is_none() {
+        owners.retain(|pid| !is_reverse_proxy(&platform::command_line(*pid)));
+    }
+    owners
 }
 
-impl Owners {
-    /// Counts them again, because a forking server may start more at any time. Invisible ones are sought only if `is_first`.
-    ///
-    /// Until the worker `has_responded`, it may still fork: uWSGI listens before it loads its application.
-    pub(crate) async fn update(
-        &mut self,
-        sockets: Option<&BTreeSet<u64>>,
-        is_first: bool,
-        has_responded: bool,
-    ) {
-        let mut pids = match sockets {
-            Some(sockets) if is_first || !self.pids.is_empty() => owners(sockets, &self.pids),
-            _ => Vec::new(),
-        };
-        let has_responded = has_responded || pontoon_net::host::is_simulated();
-        let is_due = self.is_single.is_none() && (has_responded || self.pids.is_empty());
-        if let Some(sockets) = sockets.filter(|_| is_due && !pids.is_empty()) {
-            // A server that forks per connection is back to one process soon after the check's connection closes.
-            for _ in 0..FORK_RECOUNTS {
-                if pids.len() > 1 {
-                    sleep(FORK_RECOUNT_DELAY).await;
-                    pids = owners(sockets, &pids);
-                }
-            }
-            if let ([], [only]) = (&self.pids[..], &pids[..]) {
-                self.first = Some(*only);
-            }
-            self.is_single = (has_responded || pids.len() > 1).then_some(pids.len() == 1);
-        } else if self.is_single() && pids.iter().any(|pid| self.pids.contains(pid)) {
-            // Ignores later children, which have merely inherited the socket.
-            pids.retain(|pid| self.pids.contains(pid));
-        }
-        if pids != self.pids {
-            if !pontoon_net::host::is_simulated() {
-                self.exits = Exits::of(&pids);
-            }
-            self.is_watching = true;
-            self.pids = pids;
-        }
-    }
-
-    pub(super) fn all(&self) -> &[u32] {
-        &self.pids
-    }
-
-    /// Those that presumably accept connections. If one was alone at first, its children may be mere helpers, whose exit is no restart.
-    pub(super) fn acceptors(&self) -> Vec<u32> {
-        let first = self.first.filter(|first| self.pids.contains(first));
-        first.map_or_else(|| acceptors(&self.pids), |first| vec![first])
-    }
-
-    #[cfg(test)]
-    pub(super) fn of(pids: &[u32]) -> Self {
-        Self {
-            pids: pids.to_vec(),
-            ..Self::default()
-        }
-    }
-
-    /// Whether the worker had only one process at its first response.
-    pub(crate) fn is_single(&self) -> bool {
-        self.is_single == Some(true)
-    }
-
-    /// Returns when one of them has exited, once for each update that has changed them. Cancel safe.
-    pub(crate) async fn exited(&mut self) {
-        match (simulated::network(), self.pids.first()) {
-            (Some(network), Some(pid)) if self.is_watching => network.exited(*pid).await,
-            _ => self.exits.next().await,
-        }
-        self.is_watching = false;
-        self.exits = Exits::default();
-    }
-}
-
-/// The visible processes that have one of these sockets open, sorted, without those of a reverse proxy. `known` are the previous owners: all processes
-/// are scanned only if none of them or their children is left.
-pub(crate) fn owners(sockets: &BTreeSet<u64>, known: &[u32]) -> Vec<u32> {
+/// The visible processes that have one of these sockets open, sorted. All processes are scanned only if none of the `known` ones
+/// or their children has one.
+pub(crate) fn holders(sockets: &Sockets, known: &[u32]) -> Vec<u32> {
     if let Some(network) = simulated::network() {
         return Vec::from_iter(sockets.iter().filter_map(|one| network.process_of(*one)));
     }
-    let family = known.iter().copied().chain(other_children(known));
-    let mut owners: Vec<u32> = family.filter(|pid| has_socket(*pid, sockets)).collect();
-    if owners.is_empty() {
-        owners = platform::pids()
-            .filter(|pid| has_socket(*pid, sockets))
-            .collect();
+    let holds = |pid: &u32| has_socket(*pid, sockets);
+    let mut holders = BTreeSet::from_iter(with_children(known).into_iter().filter(holds));
+    if holders.is_empty() {
+        holders.extend(platform::pids().filter(holds));
     }
-    owners.retain(|pid| !is_reverse_proxy(&platform::command_line(*pid)));
-    owners.sort_unstable();
-    owners.dedup();
-    owners
+    Vec::from_iter(holders)
 }
 
 /// Whether this is the command line of nginx or Apache. They replace their processes at will, and leave the state to a server behind them.
@@ -129,32 +44,44 @@ fn is_reverse_proxy(command_line: &[u8]) -> bool {
     matches!(name, Some(b"nginx:" | b"apache2" | b"httpd"))
 }
 
-/// The server's processes that accept connections. A parent usually leaves that to its children. Its grandchildren have merely
-/// inherited the socket, and accept nothing.
-pub(crate) fn acceptors(owners: &[u32]) -> Vec<u32> {
-    if owners.len() < 2 {
-        return owners.to_vec();
-    }
-    let started: Vec<(u32, u32)> = owners
-        .iter()
-        .flat_map(|pid| children(*pid).into_iter().map(|child| (*pid, child)))
-        .filter(|(_, child)| owners.contains(child))
-        .collect();
-    let is_first = |pid: u32| started.iter().all(|(_, child)| *child != pid);
-    let by_first = started.iter().filter(|(parent, _)| is_first(*parent));
-    let mut accepting: Vec<u32> = by_first.map(|(_, child)| *child).collect();
-    accepting.sort_unstable();
-    if accepting.is_empty() {
-        owners.to_vec()
-    } else {
-        accepting
-    }
+/// These processes and their children.
+pub(crate) fn with_children(known: &[u32]) -> BTreeSet<u32> {
+    let children = known.iter().flat_map(|pid| children(*pid));
+    known.iter().copied().chain(children).collect()
 }
 
-/// The children of these processes, without those that are among them.
-pub(crate) fn other_children(known: &[u32]) -> Vec<u32> {
-    let all = known.iter().flat_map(|pid| children(*pid));
-    all.filter(|child| !known.contains(child)).collect()
+/// Those of `among` whose parent is `pid`.
+pub(crate) fn children_among(pid: u32, among: &[u32]) -> Vec<u32> {
+    let is_child = |child: &u32| parent(*child) == Some(pid);
+    among.iter().copied().filter(is_child).collect()
+}
+
+/// Those of `owners` that have no child among them.
+pub(crate) fn leaves(owners: &[u32]) -> Vec<u32> {
+    let parents = BTreeSet::from_iter(owners.iter().filter_map(|pid| parent(*pid)));
+    let is_leaf = |pid: &u32| !parents.contains(pid);
+    owners.iter().copied().filter(is_leaf).collect()
+}
+
+/// Those of `sockets` that a process has open.
+pub(crate) fn sockets_among(pid: u32, sockets: &Sockets) -> Sockets {
+    let all = platform::sockets_of(pid);
+    all.filter(|inode| sockets.contains(inode)).collect()
+}
+
+/// Whether two of these processes have different listeners at one address of a port (`SO_REUSEPORT`).
+pub(crate) fn listen_separately(port: &Target, owners: &[u32]) -> bool {
+    port.sockets_by_address().iter().any(|sockets| {
+        let held = owners.iter().map(|pid| sockets_among(*pid, sockets));
+        BTreeSet::from_iter(held.filter(|held| !held.is_empty())).len() > 1
+    })
+}
+
+/// The visible processes at the address of a port that has the most. Docker has one for each IP version, but only one of those gets a connection.
+pub(crate) fn at_one_address(port: &Target) -> Vec<u32> {
+    let all = port.sockets_by_address().into_iter();
+    let all = all.map(|sockets| owners(&sockets, &[]));
+    all.max_by_key(Vec::len).unwrap_or_default()
 }
 
 /// A text that no other process has, on any machine or after a reboot.
@@ -174,44 +101,36 @@ pub(super) fn boot_id() -> Option<String> {
 }
 
 /// Whether a process has one of these sockets open.
-pub(crate) fn has_socket(pid: u32, sockets: &BTreeSet<u64>) -> bool {
+pub(crate) fn has_socket(pid: u32, sockets: &Sockets) -> bool {
     platform::sockets_of(pid).any(|inode| sockets.contains(&inode))
 }
 
-/// The socket at the other end of a connection of ours; `None` while no process has accepted it.
-pub(crate) fn accepted_socket(stream: &TcpStream) -> Option<u64> {
-    platform::accepted_socket(stream.local_addr().ok()?, stream.peer_addr().ok()?)
-}
-
-/// Whether a connection of ours is known to wait for a process to accept it.
-pub(crate) fn is_queued(stream: &TcpStream) -> bool {
-    let ends = stream.local_addr().ok().zip(stream.peer_addr().ok());
-    ends.is_some_and(|(ours, theirs)| platform::is_queued(ours, theirs))
-}
-
-/// Which of these processes has accepted a connection of ours; `None` while none has.
-pub(crate) fn accepted_by(stream: &TcpStream, among: &[u32]) -> Option<u32> {
-    let sockets = BTreeSet::from([accepted_socket(stream)?]);
-    among.iter().copied().find(|pid| has_socket(*pid, &sockets))
-}
-
-/// Watches processes, so that an exit is detected immediately.
-#[derive(Default)]
-struct Exits(Vec<ExitWatch>);
-
-impl Exits {
-    /// Watches these processes.
-    fn of(pids: &[u32]) -> Exits {
-        Exits(pids.iter().copied().filter_map(ExitWatch::new).collect())
-    }
-
-    /// Returns when a process has exited; never if none is watched.
-    async fn next(&self) {
-        if self.0.is_empty() {
-            return std::future::pending().await;
+/// Waits until a process has accepted a connection of ours, and returns the socket at its end. `None` if the connection closes
+/// first, or is not TCP.
+pub(crate) async fn accepted_socket(connection: &Connection) -> Option<u64> {
+    let stream = target::tcp(connection)?;
+    let mut backoff = ACCEPT_POLL;
+    loop {
+        let ours = stream.local_addr().ok()?;
+        if let Some(socket) = platform::accepted_socket(ours, stream.peer_addr().ok()?) {
+            return Some(socket);
         }
-        let exits = self.0.iter().map(|watch| Box::pin(watch.exited()));
-        let _first = futures::future::select_all(exits).await;
+        sleep(backoff.next_delay()).await;
+    }
+}
+
+/// The first of these processes that has a socket open.
+pub(crate) fn holder(socket: u64, among: impl IntoIterator<Item = u32>) -> Option<u32> {
+    let sockets = Sockets::from([socket]);
+    among.into_iter().find(|pid| has_socket(*pid, &sockets))
+}
+
+/// Returns when a process has exited; never if the system can't watch it.
+pub(crate) async fn exited(pid: u32) {
+    match ExitWatch::new(pid) {
+        Some(watch) => watch.exited().await,
+        None if identity(pid).is_none() => {}
+        None => std::future::pending().await,
     }
 }
 
@@ -219,7 +138,9 @@ impl Exits {
 mod tests {
     use super::*;
     use crate::worker::identity::listener;
+    use futures::FutureExt as _;
     use pontoon_net::socket;
+    use pontoon_proto::connect::WorkerProtocol;
 
     /// The owners, once no process is starting: children of other tests have copies of all sockets until `exec`.
     async fn settled(sockets: &BTreeSet<u64>, known: &[u32]) -> Vec<u32> {
@@ -246,18 +167,18 @@ mod tests {
         let owners = settled(&sockets, &[]).await;
         assert_eq!(owners, [me]);
         assert_eq!(settled(&sockets, &owners).await, [me]);
-        assert_eq!(acceptors(&owners), [me]);
-        let stream = socket::TcpStream::connect(listener.local_addr().unwrap())
-            .await
-            .unwrap();
-        assert_eq!(accepted_by(&stream, &owners), None);
+        let target = Target::parse(&address, None, None).unwrap();
+        let dial = target.dial(Duration::from_secs(5), WorkerProtocol::Http1);
+        let connection = dial.await.unwrap();
+        assert_eq!(accepted_socket(&connection).now_or_never(), None);
         let _accepted = listener.accept().await.unwrap();
-        assert_eq!(accepted_by(&stream, &owners), Some(me));
-        assert_eq!(accepted_by(&stream, &[]), None);
+        let socket = accepted_socket(&connection).await.unwrap();
+        assert_eq!(holder(socket, owners), Some(me));
+        assert_eq!(holder(socket, []), None);
     }
 
     #[test]
-    fn c_rsm_7e_reverse_proxies_are_recognized_by_their_program() {
+    fn c_rsm_7f_reverse_proxies_are_recognized_by_their_program() {
         for (command_line, expected) in [
             ("nginx: worker process\0\0", true),
             ("/usr/sbin/apache2\0-k\0start\0", true),
@@ -281,12 +202,15 @@ mod tests {
             .arg("60")
             .spawn()
             .unwrap();
-        let exits = Exits::of(&[child.id()]);
-        assert_eq!(acceptors(&[std::process::id(), child.id()]), [child.id()]);
+        let family = [std::process::id(), child.id()];
+        assert_eq!(leaves(&family), [child.id()]);
+        assert_eq!(children_among(family[0], &family), [child.id()]);
+        let mut exit = Box::pin(exited(child.id()));
+        assert_eq!(exit.as_mut().now_or_never(), None);
         child.kill().unwrap();
-        tokio::time::timeout(Duration::from_secs(5), exits.next())
-            .await
-            .unwrap();
+        let within = Duration::from_secs(5);
+        tokio::time::timeout(within, exit).await.unwrap();
         child.wait().unwrap();
+        assert_eq!(exited(child.id()).now_or_never(), Some(()));
     }
 }
