@@ -320,7 +320,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.name
-        image: pontoon:0.9.0
+        image: pontoon:0.10.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -424,7 +424,7 @@ spec:
               fieldPath: metadata.name
         - name: PONTOON_ENDPOINT
           value: /etc/pontoon/config/$(NODE).toml
-        image: pontoon:0.9.0
+        image: pontoon:0.10.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6

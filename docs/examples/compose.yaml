@@ -21,7 +21,7 @@ services:
             - { driver: nvidia, count: all, capabilities: [gpu] }
 
   sidecar:
-    image: localhost/pontoon:0.9.0
+    image: localhost/pontoon:0.10.0
     command: sidecar --worker ollama:11434
     environment:
       PONTOON_WORKER_TOKEN: ${PONTOON_WORKER_TOKEN:?set it to the token that pontoon publish has printed}

@@ -7,14 +7,10 @@
 //! check the catalog's format before it proposes a command of a newer one.
 
 /// The newest format that this build applies.
-pub const FORMAT: u16 = 13;
+pub const FORMAT: u16 = 14;
 
 /// The oldest format at which a node serves: that of the last release. Below it, a node only takes part in the catalog.
-pub const MIN_SERVED_FORMAT: u16 = 12;
+pub const MIN_SERVED_FORMAT: u16 = 13;
 
 /// Replicas keep a running checksum of their entries, and store it in snapshots.
 pub const CHECKSUM_FORMAT: u16 = 10;
-
-/// Private sessions with shared names, strict pins, the permission to manage a model server, revocations that abort calls,
-/// forgotten models, and the per-user limit for the sessions of a returning worker. Serving code asks `Catalog::has_format_13`.
-pub const SAFE_DEFAULTS_FORMAT: u16 = 13;

@@ -7,7 +7,7 @@ region: eu
 replicas: 3
 
 # Also the image of the sidecars, so a new one replaces the functions' pods, unless they have a `sidecar.image`.
-image: pontoon:0.9.0
+image: pontoon:0.10.0
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 

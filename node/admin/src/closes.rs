@@ -106,14 +106,6 @@ impl Context {
     }
 }
 
-/// The time of a close, in milliseconds since 1970. A node of 0.8.0 reports only its age.
-pub(crate) fn time_of(closed: &Closed) -> u64 {
-    match closed.time_unix_ms {
-        0 => pontoon_net::clock::unix_ms().saturating_sub(closed.ago_ms),
-        time => time,
-    }
-}
-
 fn close(node: &str, closed: Closed) -> pb::Close {
     let what = if closed.request_id.is_empty() {
         "sidecar"
@@ -124,7 +116,7 @@ fn close(node: &str, closed: Closed) -> pb::Close {
         what: what.into(),
         node: node.into(),
         ago_ms: closed.ago_ms,
-        time_unix_ms: time_of(&closed),
+        time_unix_ms: closed.time_unix_ms,
         lasted_ms: closed.lasted_ms,
         worker_id: view::id_text(&closed.worker),
         request_id: view::id_text(&closed.request_id),

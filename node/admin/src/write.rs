@@ -60,11 +60,11 @@ impl Context {
             name: request.name,
             actor: caller.actor.clone(),
         };
-        let answer = view::function(&self.catalog(), &function);
+        let command = Command::CreateFunction(function.clone());
         let written = self
-            .write(&caller, Command::CreateFunction(function), &answer.id)
+            .write(&caller, command, &function.id.to_string())
             .await?;
-        Ok(written.with(answer))
+        Ok(written.with(view::function(&self.catalog(), &function)))
     }
 
     pub(super) async fn create_key(

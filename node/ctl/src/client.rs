@@ -56,8 +56,8 @@ pub(super) async fn connect(api: &ApiArgs) -> Result<Client, CommandError> {
     Err(CommandError::new(Code::Unreachable, failures.join("\n")))
 }
 
-/// Connects, and fails if the cluster has nodes from before the last release (O-UPG-1b). Those ignore unknown fields, and would create
-/// a record without the requested settings or access restrictions.
+/// Connects, and fails if the cluster has a format from before the last release (O-UPG-1b). Its nodes would ignore some of the
+/// requested settings or access restrictions.
 pub(super) async fn connect_for_write(api: &ApiArgs) -> Result<Client, CommandError> {
     let mut client = connect(api).await?;
     let cluster = client.get_cluster(GetClusterRequest {}).await;
@@ -65,12 +65,13 @@ pub(super) async fn connect_for_write(api: &ApiArgs) -> Result<Client, CommandEr
         .map_err(|status| failure(api, &status))?
         .into_inner();
     // A node itself waits for a format that is about to rise.
-    if cluster.format.max(cluster.format_supported) >= u32::from(MIN_SERVED_FORMAT) {
+    let coming = (!cluster.upgrade_waits).then_some(cluster.format_supported);
+    if cluster.format.max(coming.unwrap_or(0)) >= u32::from(MIN_SERVED_FORMAT) {
         return Ok(client);
     }
     let text = format!(
         "nothing was changed, because the cluster has stored format {}, and this release needs format {MIN_SERVED_FORMAT}: upgrade all \
-         nodes as in docs/upgrading.md, or use the command line of the nodes' release",
+         nodes as in docs/upgrading.md and run `pontoon cluster finish-upgrade`, or use the command line of the nodes' release",
         cluster.format
     );
     Err(CommandError::new(Code::Other, text))

@@ -23,7 +23,6 @@ pub mod cert;
 mod client;
 mod context;
 mod debug;
-mod defaults;
 mod ensure;
 mod entities;
 pub mod exit;

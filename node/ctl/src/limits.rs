@@ -38,22 +38,11 @@ pub(super) async fn tenant(
     let request = pb::SetTenantLimitRequest {
         tenant: name,
         change,
-        user_change: user_change.clone(),
+        user_change,
         dry_run,
     };
     let tenant = into_reply(&api, client.set_tenant_limit(request).await)?;
     note_dry_run(dry_run, "change the limits of this tenant");
-    // With other flags, an older node ignores the field.
-    if !dry_run
-        && tenant.user_limits.is_empty()
-        && user_change
-            .is_some_and(|change| change.rate_per_minute.max(change.tokens_per_day) > Some(0))
-    {
-        return Err(CommandError::new(
-            Code::Other,
-            "limits for users need nodes of 0.9.0 or later: upgrade the cluster",
-        ));
-    }
     Ok(describe(api.output, &tenant))
 }
 

@@ -162,7 +162,7 @@ pub(super) async fn function_of(
         let name = if has_name && one.name == text || !has_name && has_qualified_name(one, &text) {
             &text
         } else {
-            qualified(&one.qualified_name, &one.name)
+            &one.qualified_name
         };
         (name.to_owned(), one.id.clone())
     };
@@ -182,15 +182,6 @@ pub(super) async fn function_of(
 /// Whether a text is a function's `TENANT/NAME`.
 pub(super) fn has_qualified_name(function: &pb::Function, text: &str) -> bool {
     text == format!("{}/{}", function.tenant, function.name)
-}
-
-/// The name to print for a function. A node of 0.8.0 sends only the plain one.
-pub(super) fn qualified<'a>(qualified: &'a str, name: &'a str) -> &'a str {
-    if qualified.is_empty() {
-        name
-    } else {
-        qualified
-    }
 }
 
 /// Whether a text is this id, in any form of a UUID.

@@ -5,7 +5,7 @@ use super::nouns::{ApiArgs, SetVersion, VersionState};
 use super::reply::{CommandResult, into_reply, note, note_dry_run};
 use super::table::show;
 use super::version_flags::{VERSION, value_name};
-use super::{defaults, limits, routes, unchanged};
+use super::{limits, routes, unchanged};
 use pontoon_proto::admin as pb;
 
 /// `pontoon version set`.
@@ -55,8 +55,5 @@ pub(super) async fn forget_model(request: pb::ForgetModelRequest, api: ApiArgs) 
     let mut client = client::connect_for_write(&api).await?;
     let version = into_reply(&api, client.forget_model(request).await)?;
     note_dry_run(dry_run, "forget this model");
-    let consequence = "another model may respond to a forgotten name, as in 0.8.0";
-    // The model is forgotten, so an error here must not fail the command.
-    let _or_unknown = defaults::can_store(&api, &mut client, consequence).await;
     Ok(show(api.output, &version, VERSION))
 }

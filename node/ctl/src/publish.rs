@@ -3,7 +3,6 @@
 use super::client::{self, Client};
 use super::ensure;
 use super::exit::{Code, CommandError};
-use super::names::qualified;
 use super::nouns::{Output, Publish};
 use super::pages;
 use super::reply::{CommandResult, into_reply, note};
@@ -73,9 +72,8 @@ pub(super) async fn run(options: Publish) -> CommandResult {
     Ok(match api.output {
         Output::Json => json(&published),
         Output::Table | Output::Wide => {
-            let attach = (published.worker_token.as_deref()).map(|token| {
-                entrance.instructions(&published.version, &published.function.name, token, None)
-            });
+            let attach = (published.worker_token.as_deref())
+                .map(|token| entrance.instructions(&published.version, token, None));
             instructions(&published, entrance.ca_of_clients(), attach)
         }
     })
@@ -113,7 +111,7 @@ async fn version(
             function_id: function.id.clone(),
             id,
             name: "v1".to_owned(),
-            policy: Some(super::defaults::policy(api, client, &policy).await?),
+            policy: Some(policy.safe_message()),
         };
         return into_reply(api, client.create_version(request).await);
     }
@@ -121,7 +119,7 @@ async fn version(
     let differs = |version: &pb::Version| policy.differs_from(version.policy.as_ref()?);
     let difference = versions.iter().find_map(differs);
     versions.retain(|version| differs(version).is_none());
-    let name = shell_word(qualified(&function.qualified_name, &function.name));
+    let name = shell_word(&function.qualified_name);
     let problem = match (<[pb::Version; 1]>::try_from(versions), difference) {
         (Ok([only]), _) => return Ok(only),
         (Err(several), _) if !several.is_empty() => {
@@ -205,7 +203,7 @@ fn instructions(published: &Published, ca_file: Option<&Path>, attach: Option<St
     } = published;
     let mut text = format!(
         "# Function {} is published, with version {}.\n",
-        printable(qualified(&function.qualified_name, &function.name)),
+        printable(&function.qualified_name),
         version.id
     );
     if let Some(attach) = attach {

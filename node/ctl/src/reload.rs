@@ -9,10 +9,8 @@ use crate::target::Target;
 use pontoon_net::messages;
 use pontoon_net::socket::connect_unix;
 use pontoon_proto::reload::{Reply, Request, reply::Result as Outcome};
-use pontoon_schema::node_config::{ADMIN_SOCKET, RELOAD_SOCKET};
-use rustix::process::{Pid, Signal, kill_process};
+use pontoon_schema::node_config::RELOAD_SOCKET;
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -67,7 +65,14 @@ pub(crate) async fn request(
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             return Err(unusable(&socket, &error, Code::Permission, ""));
         }
-        Err(_) => return reload_certificates(config, &data_dir).await,
+        Err(_) => {
+            let cure = "start the node. But if you have changed that setting, first stop the node, and move its data directory";
+            let text = format!(
+                "no node that can reload runs with the data_dir of {}: {cure}",
+                config.display()
+            );
+            return Err(CommandError::new(Code::Unreachable, text));
+        }
     };
     let request = Request {
         deadline_ms: deadline.map(|deadline| deadline.as_millis() as u64),
@@ -100,33 +105,4 @@ fn unusable(path: &Path, error: &io::Error, code: Code, cure: &str) -> CommandEr
             path.display()
         ),
     )
-}
-
-/// Sends SIGHUP to a node that has no socket for a reload. The error says why if there is no such node either.
-async fn reload_certificates(config: &Path, data_dir: &Path) -> Result<Reply, CommandError> {
-    let Ok(admin) = connect_unix(&data_dir.join(ADMIN_SOCKET)).await else {
-        let cure = "start the node. But if you have changed that setting, first stop the node, and move its data directory";
-        let text = format!(
-            "no node runs with the data_dir of {}: {cure}",
-            config.display()
-        );
-        return Err(CommandError::new(Code::Unreachable, text));
-    };
-    // The directory's owner could link the socket to another user's process.
-    let owner = data_dir.metadata().map(|directory| directory.uid()).ok();
-    let peer = admin
-        .peer_cred()
-        .ok()
-        .filter(|peer| Some(peer.uid()) == owner);
-    let effect = match peer
-        .and_then(|peer| Pid::from_raw(peer.pid()?))
-        .map(|pid| kill_process(pid, Signal::HUP))
-    {
-        Some(Ok(())) => "has only reread its certificates",
-        _ => "can't be reloaded",
-    };
-    let text = format!(
-        "the running node is older than 0.9.0, so it {effect}\nRestart it instead, for example with `systemctl restart pontoon`."
-    );
-    Ok(Reply::new(Outcome::NeedsRestart, text))
 }

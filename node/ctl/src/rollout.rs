@@ -42,7 +42,7 @@ pub(super) async fn create(
         }
     };
     let Some(source) = source else {
-        request.policy = Some(super::defaults::policy(api, client, flags).await?);
+        request.policy = Some(flags.safe_message());
         return into_reply(api, client.create_version(request).await);
     };
     if from.is_none() {

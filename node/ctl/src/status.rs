@@ -2,7 +2,6 @@
 
 use super::client;
 use super::health;
-use super::names;
 use super::nouns::{ApiArgs, Output};
 use super::reply::{CommandResult, into_reply};
 use super::table::{json, list, printable, wrap};
@@ -127,7 +126,7 @@ fn services(status: &pb::StatusReply, room: Option<usize>) -> String {
     ];
     let table = |name_max: usize, machines_max: usize| {
         let rows = shown.iter().map(|one| {
-            let function = names::qualified(&one.qualified_function, &one.function);
+            let function = &one.qualified_function;
             let mut machines = Vec::from_iter(
                 one.machines
                     .iter()

@@ -7,10 +7,9 @@ use super::pages;
 use super::reply::{CommandResult, into_reply, note, note_dry_run};
 use super::table::{list_short, printable, show};
 use super::version_flags::Switch;
-use super::{client, defaults, names, unchanged};
+use super::{client, names, unchanged};
 use pontoon_net::text;
 use pontoon_proto::admin as pb;
-use pontoon_schema::old_defaults;
 use std::path::Path;
 
 const TRUST_SHORT: &[&str] = &[
@@ -69,14 +68,6 @@ pub(super) async fn trust(rules: NewTrust) -> CommandResult {
 async fn manage(client: &mut Client, rules: &NewTrust) -> Result<Option<bool>, CommandError> {
     let api = &rules.of.api;
     let given = rules.manage.map(Switch::is_on);
-    if !defaults::can_store(api, client, old_defaults::TRUST_MANAGES).await? {
-        if given == Some(true) {
-            note(
-                "--manage can't be stored yet: run `pontoon cluster finish-upgrade`, and repeat this command",
-            );
-        }
-        return Ok(given);
-    }
     let trusts = into_reply(
         api,
         pages::trusts(client, pb::ListTrustsRequest::default()).await,

@@ -80,8 +80,7 @@ pub(super) async fn unshare(client: &mut Client, request: &pb::SetShareRequest) 
     }
     let why = format!(
         "function {} is not shared with {}",
-        super::names::qualified(&function.qualified_name, &function.name),
-        request.tenant
+        function.qualified_name, request.tenant
     );
     note(
         &why,

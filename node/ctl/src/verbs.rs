@@ -2,7 +2,6 @@
 //! Each sends requests to the admin API and formats the response.
 
 use super::client;
-use super::defaults;
 use super::exit::{Code, CommandError};
 use super::nouns::{
     ApiArgs, FunctionVerb, GroupVerb, KeyKind, KeyVerb, ListArgs, Noun, Output, TenantVerb,
@@ -20,7 +19,6 @@ use super::{
 use pontoon_net::{clock, random};
 use pontoon_proto::admin as pb;
 use pontoon_proto::key::{self, KeyClass};
-use pontoon_schema::old_defaults;
 
 const VERSION_SHORT: &[&str] = &[
     "id",
@@ -218,28 +216,8 @@ async fn tenant(verb: TenantVerb) -> CommandResult {
     }
 }
 
-/// Describes a new key. A node of an earlier release ignores the request for a user header or a public key.
-fn created_key(
-    output: Output,
-    reply: &pb::CreateKeyReply,
-    has_user_header: bool,
-    is_public: bool,
-) -> CommandResult {
-    let key = reply.key.clone().unwrap_or_default();
-    let ignored = [
-        (
-            "--user-header",
-            has_user_header && key.user_header.is_empty(),
-        ),
-        ("--public", is_public && !key.public),
-    ];
-    if let Some((flag, _)) = ignored.iter().find(|(_, is_ignored)| *is_ignored) {
-        let text = format!(
-            "{flag} needs nodes of 0.9.0 or later: upgrade the cluster, and revoke the new key {}, which lacks it",
-            key.id
-        );
-        return Err(CommandError::new(Code::Other, text));
-    }
+/// Describes a new key.
+fn created_key(output: Output, reply: &pb::CreateKeyReply, is_public: bool) -> CommandResult {
     let fields = [
         "key.id",
         "key.kind",
@@ -310,10 +288,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
             for name in function {
                 function_ids.push(names::function_of(&api, &mut client, &tenant, name).await?);
             }
-            let no_manage = kind == "client"
-                && !manage
-                && !public
-                && defaults::can_store(&api, &mut client, old_defaults::KEY_MANAGES).await?;
+            let no_manage = kind == "client" && !manage && !public;
             let request = pb::CreateKeyRequest {
                 kind: kind.into(),
                 tenant_id: tenant,
@@ -326,13 +301,13 @@ async fn key(verb: KeyVerb) -> CommandResult {
                 }),
                 one_session,
                 may_mint,
-                user_header: user_header.clone().unwrap_or_default(),
+                user_header: user_header.unwrap_or_default(),
                 allow,
                 no_manage,
                 public,
             };
             let reply = into_reply(&api, client.create_key(request).await)?;
-            created_key(api.output, &reply, user_header.is_some(), public)
+            created_key(api.output, &reply, public)
         }
         KeyVerb::Generate { kind, output } => Ok(generate_key(kind, output)),
         KeyVerb::List(args) => {
@@ -356,9 +331,6 @@ async fn key(verb: KeyVerb) -> CommandResult {
             let mut client = client::connect_for_write(&api).await?;
             let id = names::revoked_key(&api, &mut client, id).await?;
             let unchanged = unchanged::revoke(&mut client, &id, keep_calls).await;
-            // The key may be this command's own, which can't ask afterwards.
-            let aborts = !keep_calls
-                && defaults::can_store(&api, &mut client, old_defaults::CALLS_CONTINUE).await?;
             let request = pb::RevokeKeyRequest {
                 id,
                 dry_run,
@@ -370,7 +342,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
             unchanged.inspect(|text| note(text));
             note_dry_run(dry_run, "revoke this key");
             if key.kind == "client" && !dry_run {
-                let rest = if aborts {
+                let rest = if !keep_calls {
                     "its calls in flight are aborted, and its sessions stay"
                 } else {
                     "its sessions and calls in flight continue"

@@ -69,7 +69,7 @@ pub(super) async fn run(options: TokenArgs) -> CommandResult {
         None => version.state == "active",
     });
     let [version] = &versions[..] else {
-        let name = shell_word(names::qualified(&function.qualified_name, &function.name));
+        let name = shell_word(&function.qualified_name);
         let text = format!(
             "{} versions of {name} match: give --version with one from `pontoon version list --function {name}`",
             versions.len()
@@ -103,7 +103,7 @@ pub(super) async fn run(options: TokenArgs) -> CommandResult {
             &serde_json::json!({ "key_id": id, "url": entrance.access.url, "worker_token": token }),
         ),
         Output::Table | Output::Wide if options.powershell => {
-            entrance.region_comment(version, &function.name)
+            entrance.region_comment(version)
                 + &powershell::commands(
                     entrance.installer().as_deref(),
                     &token,
@@ -111,7 +111,7 @@ pub(super) async fn run(options: TokenArgs) -> CommandResult {
                 )
         }
         Output::Table | Output::Wide => {
-            entrance.instructions(version, &function.name, &token, options.name.as_deref())
+            entrance.instructions(version, &token, options.name.as_deref())
         }
     })
 }
@@ -200,7 +200,6 @@ impl PublicEndpoints {
     pub(super) fn instructions(
         &self,
         version: &pb::Version,
-        function: &str,
         token: &str,
         name: Option<&str>,
     ) -> String {
@@ -211,7 +210,7 @@ impl PublicEndpoints {
             format!("PONTOON_WORKER_TOKEN={token} pontoon sidecar")
         };
         let name = name.map_or_else(String::new, |name| format!(" --name {}", shell_word(name)));
-        self.region_comment(version, function)
+        self.region_comment(version)
             + &format!(
                 "# On the worker's machine, with the address of your server:\n{command}{name} --worker 127.0.0.1:8000\n"
             )
@@ -225,11 +224,11 @@ impl PublicEndpoints {
     }
 
     /// Names the token's region, if there are several.
-    fn region_comment(&self, version: &pb::Version, function: &str) -> String {
+    fn region_comment(&self, version: &pb::Version) -> String {
         if !self.has_other_regions {
             return String::new();
         }
-        let function = names::qualified(&version.qualified_function, function);
+        let function = &version.qualified_function;
         let own = if version.name.is_empty() {
             &version.id
         } else {

@@ -3,11 +3,11 @@
 use semver::Version;
 
 /// The oldest release whose sidecar needs no code that this build lacks.
-pub const MIN_SIDECAR: Version = Version::new(0, 6, 0);
+pub const MIN_SIDECAR: Version = Version::new(0, 9, 0);
 
-/// Whether a sidecar of this build is served. Only the hello of `--check` up to 0.8.0 names none.
+/// Whether a sidecar of this build is served.
 pub fn is_served(build: &str) -> bool {
-    build.is_empty() || Version::parse(build).is_ok_and(|build| build >= MIN_SIDECAR)
+    Version::parse(build).is_ok_and(|build| build >= MIN_SIDECAR)
 }
 
 /// The remedy for a sidecar that is not served.
@@ -20,16 +20,10 @@ mod tests {
 
     #[test]
     fn k_att_10_builds_are_compared_as_versions() {
-        for build in [
-            "",
-            "0.6.0",
-            "0.10.0",
-            "1.0.0-rc.1",
-            env!("CARGO_PKG_VERSION"),
-        ] {
+        for build in ["0.9.0", "0.10.0", "1.0.0-rc.1", env!("CARGO_PKG_VERSION")] {
             assert!(is_served(build), "{build}");
         }
-        for build in ["0.1.0", "0.5.10", "latest"] {
+        for build in ["", "0.1.0", "0.8.10", "latest"] {
             assert!(!is_served(build), "{build}");
         }
     }

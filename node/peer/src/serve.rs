@@ -364,7 +364,6 @@ impl Peer for PeerService {
             before: from
                 .zip(request.age)
                 .and_then(|(node, age)| self.peers.0.copies.record(node, age)),
-            says_regions: true,
             regions_applied: self
                 .cluster
                 .as_ref()

@@ -2,7 +2,6 @@
 
 pub mod delegation;
 pub mod node_config;
-pub mod old_defaults;
 mod records;
 pub mod user_limits;
 

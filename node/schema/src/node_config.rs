@@ -30,7 +30,7 @@ pub const AGREED_SETTINGS: [&str; 16] = [
     "webhook.url",
 ];
 
-/// The settings on which the nodes that serve DNS must agree. From 0.8.0, each such node reports all of them.
+/// The settings on which the nodes that serve DNS must agree. Each such node reports all of them.
 pub const DNS_SETTINGS: [&str; 6] = [
     DNS_ZONE,
     "dns_service.name_servers",

@@ -151,10 +151,7 @@ impl Directories for Replicas {
     }
 
     fn per_user(&self, version: VersionId) -> Option<u32> {
-        let catalog = self.cluster.catalog().state();
-        catalog
-            .per_user(version)
-            .filter(|_| catalog.has_format_13())
+        self.cluster.catalog().state().per_user(version)
     }
 
     fn slots(&self, version: VersionId) -> Option<u32> {

@@ -1,8 +1,10 @@
 """The features of each release that must survive an upgrade. Add a class to `FEATURES` for each new release."""
 
+import contextlib
 import socket
 from typing import Any
 
+import grpc  # type: ignore[import-untyped]
 from upgraded_cluster import REGIONS, Cluster, wait_until
 
 # A running cluster changes these fields by itself.
@@ -342,6 +344,34 @@ class DormantSession(Feature):
         assert self.cluster.add(1, 1, function=self.function, request_id=self.session).total == 21, "the dormant session lost its state"
 
 
+class SafeDefaults(Feature):
+    """A private session, a key that can't manage model servers, and a limit for users."""
+
+    since = 13
+
+    def create(self) -> None:
+        cluster = self.cluster
+        tenant = cluster.info["tenant"]
+        self.function = cluster.publish("private", "--slots", "4")
+        self.ada, self.bob = (cluster.admin("key", "create", "--kind", "client", "--tenant", tenant, "--subject", name)["secret"] for name in ("ada", "bob"))
+        self.total, self.session = cluster.add(0, 1, key=self.ada, function=self.function)
+        self.colleague = cluster.admin("key", "create", "--kind", "client", "--tenant", "lab")["secret"]
+        cluster.admin("tenant", "limit", "acme", "--user-tokens", "50000/day")
+
+    def after_node(self, region: int) -> None:
+        self.total += 1
+        assert self.cluster.add(region, 1, key=self.ada, function=self.function, request_id=self.session).total == self.total
+        with contextlib.suppress(grpc.RpcError):
+            entered = self.cluster.add(region, 1, key=self.bob, function=self.function, request_id=self.session)
+            raise AssertionError(f"another user has entered a private session: {entered}")
+
+    def after_restart(self) -> None:
+        self.cluster.request(0, "POST", "/api/pull", self.colleague, {"model": "org/model:8b"}, error=403)
+        for binary in self.cluster.command_lines:
+            limits = self.cluster.admin("tenant", "limit", "acme", binary=binary)["user_limits"]
+            assert [limit["tokens_per_day"] for limit in limits] == [50_000], f"the limit for users became {limits}"
+
+
 class Trusts(Feature):
     """A trust, a suspended tenant, and a key for one session."""
 
@@ -380,4 +410,4 @@ class Lists(Feature):
 
 # The features of every upgrade. `compat.py` adds `Connect`, `Usage` and `SavedUsage` where they apply.
 # `DormantSession` comes first, so that its grace period passes while the others are created.
-FEATURES = [DormantSession, Guest, Sessions, Stateless, NamedSession, PoolSettings, Status, InferenceKey, IdentifiedSession, Trusts, Lists]
+FEATURES = [DormantSession, Guest, Sessions, Stateless, NamedSession, PoolSettings, Status, InferenceKey, IdentifiedSession, SafeDefaults, Trusts, Lists]

@@ -133,6 +133,7 @@ def check_through_last(cluster: Cluster, features: list[Feature], last: Path, ne
         for feature in features:
             feature.after_node(region)
     cluster.command_lines = [last]
+    wait_until("the last release's upgrade is finished", lambda: cluster.try_admin("cluster", "finish-upgrade").returncode == 0)
     cluster.wait_for_format(LAST.format)
     cluster.kill_sidecars()
     cluster.start_sidecars()

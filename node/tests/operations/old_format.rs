@@ -17,7 +17,7 @@ const MEMBERS: [(&str, &str); 3] = [
     ("eu-central-1", "eu-central"),
 ];
 
-/// The stopped `pontoon dev` cluster of 0.7.0, which has format 11.
+/// The stopped `pontoon dev` cluster of 0.8.0, which has format 12.
 struct Released {
     directory: PathBuf,
     nodes: Vec<Settings>,
@@ -28,7 +28,7 @@ struct Released {
 impl Released {
     fn unpack() -> Self {
         let directory = folder();
-        let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/0.7.0.tar.gz");
+        let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/0.8.0.tar.gz");
         cli::run(
             Command::new("tar")
                 .arg("-xzf")
@@ -107,13 +107,13 @@ fn o_upg_1_nodes_serve_only_after_the_last_old_member_is_removed() {
     for node in &nodes {
         node.says(&[
             "serves no clients",
-            "stored format 11",
+            "stored format 12",
             "start eu-central-1 with",
         ]);
         assert!(await_readiness(node, 503).contains("stored format"));
     }
     let node = &nodes[0];
-    assert_eq!(ask(node, &["cluster", "show"])["format"], 11);
+    assert_eq!(ask(node, &["cluster", "show"])["format"], 12);
     assert_eq!(
         ask(node, &["group", "list"]).as_array().map(Vec::len),
         Some(1)
@@ -126,7 +126,7 @@ fn o_upg_1_nodes_serve_only_after_the_last_old_member_is_removed() {
     assert!(cli::both(&checked).contains("stored format is too old"));
     let tenants = ask(node, &["tenant", "list"]);
     let error = cli::fail(1, &mut command(node, &["tenant", "create", "late"]));
-    assert!(error.contains("needs format 12"), "{error}");
+    assert!(error.contains("needs format 13"), "{error}");
     // This command doesn't check the format, so the node does.
     let error = cli::fail(
         1,

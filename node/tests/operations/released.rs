@@ -183,6 +183,11 @@ fn data_of_0_8_0_opens_whole_and_migrates() {
 }
 
 #[test]
+fn data_of_0_9_0_opens_whole_and_migrates() {
+    opens_and_migrates("0.9.0");
+}
+
+#[test]
 fn each_listed_release_has_a_test() {
     let list: toml::Table = include_str!("../released/releases.toml")
         .parse()

@@ -134,6 +134,14 @@ try:
         ask("key", "create", "--kind", "client", "--tenant", acme, "--allow", "POST /v1/chat/*")
     if stored_format >= 10:
         ask("key", "create", "--kind", "client", "--tenant", acme, "--allow", "inference")
+    if stored_format >= 13:
+        ask("key", "create", "--kind", "client", "--tenant", acme, "--user-header", "x-user", "--manage")
+        hook = ask("function", "create", "hook", "--tenant", acme)["id"]
+        ask("version", "create", "--function", hook, "--stateless")
+        ask("key", "create", "--kind", "client", "--tenant", acme, "--function", hook, "--public", "--allow", "POST /hook")
+        ask("version", "create", "--function", chat, "--from", "none")
+        ask("tenant", "trust", acme, "--account", "managing-account", "--manage")
+        ask("tenant", "limit", acme, "--user-rate", "600/min", "--user-tokens", "50000/day")
     if stored_format >= 6:
         seen["trusts"] = ask("tenant", "trusts")
     # The demo workers don't survive the restart, so the lists must count no session.

@@ -1128,7 +1128,7 @@ pub struct SetTenantLimitRequest {
     /// Validate the request, but change nothing.
     #[prost(bool, tag = "3")]
     pub dry_run: bool,
-    /// The limits of its users to change. Needs format 13.
+    /// The limits of its users to change.
     #[prost(message, optional, tag = "4")]
     pub user_change: ::core::option::Option<UserLimitChange>,
 }
@@ -1293,11 +1293,11 @@ pub struct CreateKeyRequest {
     /// On versions with the API openai, this client key and its tokens may use only the routes of a guest.
     #[prost(bool, tag = "10")]
     pub no_manage: bool,
-    /// Lets this client key name its user in the request header with this name. It excludes `one_session`, and needs format 13.
+    /// Lets this client key name its user in the request header with this name. It excludes `one_session`.
     #[prost(string, tag = "11")]
     pub user_header: ::prost::alloc::string::String,
     /// The key has no secret. A request without a credential on its function's host runs as this key, if it matches `allow`. It needs exactly
-    /// one function with a stateless version, and format 13. It implies `no_manage`, and excludes `one_session`, `may_mint` and `user_header`.
+    /// one function with a stateless version. It implies `no_manage`, and excludes `one_session`, `may_mint` and `user_header`.
     #[prost(bool, tag = "12")]
     pub public: bool,
 }
@@ -1435,7 +1435,7 @@ pub struct RevokeKeyRequest {
     /// Reject the request if this is the last valid admin key, unless the caller uses the bootstrap token.
     #[prost(bool, tag = "3")]
     pub keep_last_admin: bool,
-    /// Let the key's calls in flight finish, and its workers keep their sessions. Below format 13, they always do.
+    /// Let the key's calls in flight finish, and its workers keep their sessions.
     #[prost(bool, tag = "4")]
     pub keep_calls: bool,
     /// Instead of `id`: the SHA-256 of the key's secret, in hexadecimal digits.

@@ -447,9 +447,6 @@ pub struct PingReply {
     /// How far its replica of each region's group has applied, by the region's number.
     #[prost(btree_map = "uint32, uint64", tag = "8")]
     pub regions_applied: ::prost::alloc::collections::BTreeMap<u32, u64>,
-    /// Always true. 0.8.0 ignores `regions_applied` without it.
-    #[prost(bool, tag = "9")]
-    pub says_regions: bool,
     /// The last progress that it saw of the caller's data directory under an earlier process.
     #[prost(message, optional, tag = "10")]
     pub before: ::core::option::Option<FolderAge>,
@@ -843,7 +840,7 @@ pub struct NodeState {
     /// Those whose DNS server it has repeatedly failed to reach.
     #[prost(uint64, repeated, tag = "32")]
     pub unreached_name_servers: ::prost::alloc::vec::Vec<u64>,
-    /// Unset until it has joined the cluster, and before 0.9.0.
+    /// Unset until it has joined the cluster.
     #[prost(message, optional, tag = "33")]
     pub upgrade: ::core::option::Option<Upgrade>,
     /// Its process is being replaced, so it may miss some pings.

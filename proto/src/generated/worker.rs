@@ -65,7 +65,7 @@ pub mod sidecar_message {
         /// The sidecar exits, and its worker lives on: a successor may take over its sessions. Only after a `restartable` welcome.
         #[prost(message, tag = "9")]
         Stopping(super::Stopping),
-        /// Withdraws `draining`, because the version has no other ready worker. Only after a ping with `may_undrain`.
+        /// Withdraws `draining`, because the version has no other ready worker.
         #[prost(message, tag = "10")]
         Undraining(super::Undraining),
         /// The worker's models, whenever they have changed. Only after a welcome with `lists_models`.
@@ -454,9 +454,6 @@ pub struct Ping {
     /// Set while any node reports a stall of the worker.
     #[prost(message, optional, tag = "8")]
     pub stall: ::core::option::Option<Stall>,
-    /// Always true. Sidecars up to 0.8.0 ignore stalls without it.
-    #[prost(bool, tag = "9")]
-    pub all_report_stalls: bool,
     /// Set while the worker's version has no other ready worker in any region.
     #[prost(message, optional, tag = "10")]
     pub only_worker: ::core::option::Option<OnlyWorker>,
@@ -470,9 +467,6 @@ pub struct OnlyWorker {
     /// One of its sessions has a client connection.
     #[prost(bool, tag = "1")]
     pub has_clients: bool,
-    /// All nodes understand `undraining`.
-    #[prost(bool, tag = "2")]
-    pub may_undrain: bool,
 }
 /// Calls have waited for the worker without any output.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -545,9 +539,6 @@ pub struct OpenTunnel {
     /// The tunnel is for one stateless call without a credit. The sidecar delays it while four such tunnels are open.
     #[prost(bool, tag = "19")]
     pub unslotted: bool,
-    /// The node can send data right behind an Open frame, so the sidecar begins each link with an Instance frame.
-    #[prost(bool, tag = "20")]
-    pub pipelining: bool,
     /// Set in an Open frame that data may follow, and in a `resume_tunnel` while that open is not confirmed.
     #[prost(message, optional, tag = "21")]
     pub pipelined: ::core::option::Option<PipelinedOpen>,
@@ -647,8 +638,8 @@ pub struct EndSession {
     /// The end's reason, as in the directory.
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
-    /// The generation of the directory that has ended it. The sidecar ignores the message if it knows a later one. 0 from older
-    /// builds.
+    /// The generation of the directory that has ended it. The sidecar ignores the message if it knows a later one. 0 if the node
+    /// does not know it.
     #[prost(uint64, tag = "4")]
     pub generation: u64,
     /// The node does not wait for `SessionEnded`, so the sidecar may omit it.
@@ -756,7 +747,7 @@ pub struct NodeStaying {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum QuorumReach {
-    /// The sidecar is older, is still asking, or has never reached another region.
+    /// The sidecar is still asking, or has never reached another region.
     Unspecified = 0,
     /// It is attached to a node that has a quorum in its directory.
     Attached = 1,

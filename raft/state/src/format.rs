@@ -66,3 +66,7 @@ pub(crate) const IDENTIFIED_FORMAT: u16 = 11;
 
 /// Dormant workers, whose sessions remain after the grace period.
 pub(crate) const DORMANT_FORMAT: u16 = 12;
+
+/// Private sessions with shared names, strict pins, the permission to manage a model server, revocations that abort calls,
+/// forgotten models, and the per-user limit for the sessions of a returning worker.
+pub(crate) const SAFE_DEFAULTS_FORMAT: u16 = 13;

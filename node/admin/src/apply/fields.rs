@@ -191,7 +191,7 @@ impl Record {
             }
             Record::Version(id) => {
                 let spec = catalog.version_spec(catalog.version(*id)?);
-                super::version::show(&spec, catalog.has_format_13(), &mut fields);
+                super::version::show(&spec, &mut fields);
                 fields.put(
                     "weight",
                     catalog
@@ -226,7 +226,7 @@ impl Record {
                 fields.put("may_mint", key.may_mint);
                 fields.put("user_header", key.user_header);
                 fields.put("allow", key.allow);
-                if matches!(key.kind, KeyKind::Client { .. }) && catalog.has_format_13() {
+                if matches!(key.kind, KeyKind::Client { .. }) {
                     fields.put_bool("manage", !key.no_manage);
                 }
             }
@@ -261,9 +261,7 @@ fn trust(catalog: &Catalog, tenant: TenantId, party: &TrustedParty, fields: &mut
             .collect::<Vec<_>>(),
     );
     fields.put_functions(catalog, tenant, &rules.restrictions.functions);
-    if catalog.has_format_13() {
-        fields.put_bool("manage", catalog.trust_may_manage(party));
-    }
+    fields.put_bool("manage", catalog.trust_may_manage(party));
     match &rules.keys {
         SigningKeys::Discovery => {}
         SigningKeys::Uri(uri) => fields.put("jwks_uri", uri.as_str()),

@@ -197,9 +197,8 @@ fn duration(
         .map(|time| time.as_millis() as u64)
 }
 
-/// Adds the settings that differ from their defaults, except for the limit. With `is_explicit`, that always includes those whose
-/// defaults have changed.
-pub(super) fn show(spec: &VersionSpec, is_explicit: bool, fields: &mut Fields) {
+/// Adds the settings that differ from their defaults, except for the limit. Those whose defaults have changed are always added.
+pub(super) fn show(spec: &VersionSpec, fields: &mut Fields) {
     let policy = to_message(spec);
     let default = VersionPolicy::default();
     // A session header changes the defaults of `window`, `protect` and `pin`.
@@ -223,11 +222,10 @@ pub(super) fn show(spec: &VersionSpec, is_explicit: bool, fields: &mut Fields) {
     );
     fields.put("session_header", policy.session_header);
     fields.put("session_key", policy.session_key);
-    let has_pin = has_defaults && (is_explicit || spec.policy.pin != Pin::Connection);
-    fields.put("pin", has_pin.then_some(policy.pin));
+    fields.put("pin", has_defaults.then_some(policy.pin));
     if spec.private && !spec.shared_names {
         fields.put("private", true);
-    } else if is_explicit && !policy.stateless {
+    } else if !policy.stateless {
         fields.put_bool("shared", !spec.private);
     }
     fields.put("forward_credentials", policy.forward_credentials);

@@ -16,9 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The newest format. This build reads all earlier ones.
 const FORMAT: u32 = 8;
 
-/// The format of the last release. It is written while the catalog can be rolled back.
-const RELEASED_FORMAT: u32 = 7;
-
 /// The first field, which identifies the file as an export. Its value is the format.
 const MARK: &str = "\"pontoon_catalog_export\":";
 
@@ -139,7 +136,7 @@ impl Tenant {
             trust_rules: rules.filter(|(_, rules)| !is_default(rules)).collect(),
             managing_trusts: catalog
                 .parties_of(tenant.id)
-                .filter(|party| catalog.has_format_13() && catalog.trust_may_manage(party))
+                .filter(|party| catalog.trust_may_manage(party))
                 .cloned()
                 .collect(),
         }
@@ -174,11 +171,7 @@ impl Export {
     pub(super) fn of(catalog: &Catalog, cluster: String, time: String, stale: bool) -> Export {
         let versions = catalog.versions();
         Export {
-            format: if catalog.has_format_13() {
-                FORMAT
-            } else {
-                RELEASED_FORMAT
-            },
+            format: FORMAT,
             cluster,
             time,
             stale,

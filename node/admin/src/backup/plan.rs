@@ -301,7 +301,7 @@ impl Planner {
                 .is_none_or(|claim| claim == Claim::Possible)
                 && models.forgotten().all(|name| name != model)
         });
-        if is_unknown && self.catalog.has_format_13() {
+        if is_unknown {
             let forget = Command::ForgetModel {
                 version,
                 model: model.to_owned(),

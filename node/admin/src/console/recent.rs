@@ -1,6 +1,6 @@
 //! Gathers the web console's recent events: today's users, failed and rejected calls, the audit log, closed connections, and workers that have left.
 
-use crate::{closes, view};
+use crate::view;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId, WorkerId};
 use pontoon_proto::peer::{Closed, ClosesRequest};
@@ -115,7 +115,7 @@ async fn departed(admin: &crate::Context) -> Departures {
         }
     }
     closed.retain(|one| one.request_id.is_empty() && one.ago_ms < DEPARTED_FOR_MS);
-    closed.sort_by_key(|one| std::cmp::Reverse(closes::time_of(one)));
+    closed.sort_by_key(|one| std::cmp::Reverse(one.time_unix_ms));
     let regions = admin.cluster.regions();
     let mut seen = BTreeSet::new();
     let row = |one: Closed| {
@@ -130,7 +130,7 @@ async fn departed(admin: &crate::Context) -> Departures {
                     .map(|function| catalog.qualified_name(function.id))
                     .unwrap_or_default(),
                 reason: reason(&one),
-                time_unix_ms: closes::time_of(&one),
+                time_unix_ms: one.time_unix_ms,
                 name: one.name,
                 host: one.host,
             })

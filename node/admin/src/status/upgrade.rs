@@ -74,18 +74,11 @@ impl Facts {
         };
         let stored = self.catalog.format();
         let newest = self.catalog.format_supported();
-        let has_affected_trusts = self.catalog.parties().next().is_some()
-            && self.catalog.versions_with_models().next().is_some();
-        let trusts = if has_affected_trusts {
-            "; from then on, trusts can't manage model servers until you repeat `pontoon tenant trust` with --manage"
-        } else {
-            ""
-        };
         Some(pb::Warning {
             kind: Kind::Setting.into(),
             subject: "upgrade".to_owned(),
             what: format!(
-                "the stored format stays at {stored} {until}, so that you can roll back; the features and defaults of format {newest} wait{trusts}"
+                "the stored format stays at {stored} {until}, so that you can roll back; the features of format {newest} wait"
             ),
             cure: "if you need them, and no rollback, run `pontoon cluster finish-upgrade`"
                 .to_owned(),

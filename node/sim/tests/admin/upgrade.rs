@@ -2,16 +2,20 @@
 
 use crate::admin::support::assert_contains;
 use pontoon_net::clock;
+use pontoon_proto::format::{FORMAT, MIN_SERVED_FORMAT};
 use pontoon_sim::{Cluster, Node, Sim, run, secs};
 use serde_json::Value;
 use std::fs;
 
 const DAY: u64 = 24 * 60 * 60;
 
-/// A cluster at format 12 whose data directories look like those of the last release.
+/// A cluster whose format and data directories look like those of the last release.
 async fn old_cluster(sim: &Sim, members: &[(&str, &str)]) -> Cluster {
     let cluster = Cluster::new(sim, members);
-    cluster.set("cluster.max_format", 12).start_all().await;
+    cluster
+        .set("cluster.max_format", i64::from(MIN_SERVED_FORMAT))
+        .start_all()
+        .await;
     for node in cluster.nodes() {
         fs::remove_file(node.directory().join("upgrade.json")).expect("a record");
     }
@@ -27,7 +31,7 @@ async fn restart(sim: &Sim, node: &Node, edit: impl Fn(&mut Value)) {
         edit(&mut record);
         fs::write(path, record.to_string()).expect("a writable file");
     }
-    node.set("cluster.max_format", 13).start();
+    node.set("cluster.max_format", i64::from(FORMAT)).start();
     let check = async || node.command(&["cluster", "health"]).await;
     sim.retry(secs(60), "the cluster is healthy", check).await;
 }
@@ -58,12 +62,12 @@ fn o_upg_3_format_rises_a_day_after_the_last_nodes_upgrade() {
         for node in &nodes[..2] {
             restart(&sim, node, age(DAY)).await;
         }
-        assert_eq!(format_after(&cluster, 10).await, 12);
+        assert_eq!(format_after(&cluster, 10).await, MIN_SERVED_FORMAT);
 
         let end = |record: &mut Value| record["since"] = (clock::unix_seconds() + 90 - DAY).into();
         restart(&sim, &nodes[2], end).await;
-        assert_eq!(format_after(&cluster, 30).await, 12);
-        assert_eq!(format_after(&cluster, 65).await, 13);
+        assert_eq!(format_after(&cluster, 30).await, MIN_SERVED_FORMAT);
+        assert_eq!(format_after(&cluster, 65).await, FORMAT);
     });
 }
 
@@ -72,11 +76,11 @@ fn o_upg_3_format_rises_a_day_after_the_last_nodes_upgrade() {
 fn commands_do_not_wait_for_the_format_and_name_the_way_to_raise_it() {
     run(async |sim| {
         let cluster = upgraded_cluster(&sim, &Cluster::THREE_REGIONS).await;
-        assert_eq!(format_after(&cluster, 10).await, 12);
+        assert_eq!(format_after(&cluster, 10).await, MIN_SERVED_FORMAT);
         let node = &cluster.nodes()[1];
         assert_eq!(
             node.admin(&["cluster", "show"]).await["format_supported"],
-            13
+            FORMAT
         );
         node.command(&["cluster", "health", "--strict"])
             .await
@@ -89,21 +93,15 @@ fn commands_do_not_wait_for_the_format_and_name_the_way_to_raise_it() {
         let began = clock::now();
         node.admin(&["publish", "app"]).await;
         assert!(began.elapsed() < secs(4), "{:?}", began.elapsed());
-        let strict = ["version", "create", "--function", "app", "--pin", "strict"];
-        assert_contains(
-            &node.command(&strict).await.expect_err("an old format").text,
-            &["finish-upgrade"],
-        );
 
         let finish = ["cluster", "finish-upgrade"];
         assert_eq!(
             node.admin(&[&finish[..], &["--dry-run"]].concat()).await["format"],
-            12
+            MIN_SERVED_FORMAT
         );
         for _repeated in 0..2 {
-            assert_eq!(node.admin(&finish).await["format"], 13);
+            assert_eq!(node.admin(&finish).await["format"], FORMAT);
         }
-        node.admin(&strict).await;
     });
 }
 
@@ -128,7 +126,7 @@ fn o_upg_3_upgrade_is_not_finished_while_a_node_lacks_the_format() {
 
 #[test]
 fn o_upg_3_day_survives_a_restart_but_not_a_rollback() {
-    for (boots_of_other_release, format) in [(0, 13), (1, 12)] {
+    for (boots_of_other_release, format) in [(0, FORMAT), (1, MIN_SERVED_FORMAT)] {
         run(async |sim| {
             let cluster = upgraded_cluster(&sim, &[("n1", "eu")]).await;
             let edit = |record: &mut Value| {
@@ -155,6 +153,6 @@ fn o_upg_3_node_that_joins_during_the_wait_has_its_own_day() {
         for node in &nodes[..2] {
             restart(&sim, node, age(DAY)).await;
         }
-        assert_eq!(format_after(&cluster, 10).await, 12);
+        assert_eq!(format_after(&cluster, 10).await, MIN_SERVED_FORMAT);
     });
 }

@@ -3,7 +3,7 @@
 use crate::calls::support::{
     App, Fixture, NAME, NO_SESSION, ONE_NODE, Provider, text, trust, with_credential,
 };
-use pontoon_sim::{Cluster, Function, Sim, run, secs};
+use pontoon_sim::{Cluster, Function, run};
 use serde_json::json;
 
 async fn catalog(fixture: &Fixture) -> String {
@@ -131,97 +131,38 @@ fn trust_in_every_customer_of_a_shared_issuer_must_be_explicit() {
     });
 }
 
-/// One node that keeps the format of 0.8.0.
-async fn held_back(sim: &Sim) -> Fixture {
-    let cluster = Cluster::new(sim, &ONE_NODE);
-    cluster.set("cluster.max_format", 12);
-    Fixture::start_configured(cluster).await
-}
-
-#[test]
-fn o_upg_2_commands_keep_the_old_defaults_and_say_so_below_format_13() {
-    run(async |sim| {
-        let fixture = held_back(&sim).await;
-        let provider = Provider::start(&sim);
-        fixture.admin(&["publish", "app"]).await;
-        let key = fixture.client_key("default", "ada").await;
-        let file = fixture.file("catalog.toml", "[tenants.new.functions.new.versions.v1]");
-        let create = ["version", "create", "--function", "app", "--from", "none"];
-        for arguments in [
-            &create[..],
-            &["publish", "other"],
-            &["key", "create", "--kind", "client", "--tenant", "default"],
-            &trust("default", &provider.url, "calls", &[]),
-            &["key", "revoke", &key.id],
-            &["apply", "-f", &file],
-        ] {
-            let notes = fixture.notes(arguments).await;
-            assert!(
-                notes.contains("as in 0.8.0") && notes.contains("finish-upgrade"),
-                "{arguments:?}: {notes}"
-            );
-        }
-        let shown = catalog(&fixture).await;
-        assert!(
-            !["private", "shared", "pin", "manage"]
-                .iter()
-                .any(|key| shown.contains(key)),
-            "{shown}"
-        );
-        let error = fixture
-            .admin_error(&[&create[..], &["--pin", "strict"]].concat())
-            .await;
-        assert!(error.contains("needs entry format 13"), "{error}");
-    });
-}
-
 /// Proves O-UPG-2b and C-TOK-5b.
 #[test]
-fn stored_records_keep_their_settings_through_an_upgrade_an_apply_and_an_import() {
+fn stored_records_keep_their_settings_through_an_apply_and_an_import() {
     run(async |sim| {
-        let fixture = held_back(&sim).await;
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let provider = Provider::start(&sim);
-        let app = fixture.create("app", &["--name", "v1"]).await;
-        let llm = fixture
-            .create_sibling(&app, "llm", &["--name", "v1", "--api", "openai"])
-            .await;
-        App::attach(&fixture, &llm, "llm").await;
-        let key = fixture.with_key(&llm, &[]).await;
-        let jwt = with_credential(&llm, &provider.token("ada", json!({})));
+        let policy = ["--name", "v1", "--shared", "--pin", "connection"];
+        let app = fixture.create("app", &policy).await;
+        fixture.with_key(&app, &["--manage"]).await;
         fixture
-            .admin(&trust("app", &provider.url, "calls", &[]))
+            .admin(&trust("app", &provider.url, "calls", &["--manage"]))
             .await;
-        assert_eq!(manage(&fixture, &jwt).await, 200);
-        let old_file = fixture.file("catalog.toml", &catalog(&fixture).await);
-        let export = fixture.file("catalog.json", "");
+        let stored = catalog(&fixture).await;
+        let settings = ["shared = true", "pin = \"connection\"", "manage = true"];
+        let mut without_them = stored.clone();
+        for line in settings {
+            assert!(stored.contains(line), "{stored}");
+            without_them = without_them.replace(line, "");
+        }
+        let file = fixture.file("catalog.toml", &without_them);
         let node = &fixture.nodes[0];
+        let applied = node.command(&["apply", "-f", &file]).await;
+        assert_eq!(applied.expect("applied"), "no changes\n");
+
+        let export = fixture.file("catalog.json", "");
         node.command(&["cluster", "export", &export, "--force"])
             .await
             .expect("an export");
-
-        node.stop().await;
-        node.set("cluster.max_format", 13);
-        fixture.cluster.start_all().await;
-        sim.advance(secs(20)).await;
-        let upgraded = catalog(&fixture).await;
-        for line in ["shared = true", "pin = \"connection\"", "manage = true"] {
-            assert!(upgraded.contains(line), "{upgraded}");
-        }
-        assert_eq!(
-            [manage(&fixture, &key).await, manage(&fixture, &jwt).await],
-            [200, 403]
-        );
-        assert_eq!(
-            node.command(&["apply", "-f", &old_file])
-                .await
-                .expect("applied"),
-            "no changes\n"
-        );
-
         node.stop().await;
         node.wipe();
         fixture.cluster.start_all().await;
         fixture.admin(&["cluster", "import", &export]).await;
-        assert_eq!(catalog(&fixture).await, upgraded);
+        assert_eq!(catalog(&fixture).await, stored);
     });
 }

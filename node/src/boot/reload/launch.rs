@@ -22,8 +22,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The exit code for wrong arguments.
 const USAGE: i32 = 64;
 
-pub(super) const TOO_OLD: &str =
-    "the installed binary can't take over a node, because it is older than 0.9.0";
+const TOO_OLD: &str = "the installed binary can't take over a node, because it is older than 0.9.0. Don't restart the node with it, because it \
+                       can't read this cluster's data: install the newer release again.";
 
 /// A process that is to replace this one. Dropping it before [`Self::commit`] kills it.
 pub(super) struct Successor {
@@ -150,7 +150,7 @@ impl Successor {
             Ok(Some(step)) => return Ok(step),
             Ok(None) => match self.kill() {
                 Some(status) if status.code() == Some(USAGE) => {
-                    Reply::new(Outcome::NeedsRestart, TOO_OLD)
+                    Reply::new(Outcome::Failed, TOO_OLD)
                 }
                 Some(status) => Reply::new(
                     Outcome::Failed,

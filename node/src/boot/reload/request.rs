@@ -1,6 +1,6 @@
 //! Handles `pontoon node reload` up to the point of no return. Until then the node serves as usual, and a failure changes nothing.
 
-use super::launch::{Successor, TOO_OLD};
+use super::launch::Successor;
 use super::{Lineage, are_consecutive};
 use crate::boot::parts::Parts;
 use crate::boot::retired::RETIRED_MAX;
@@ -124,15 +124,7 @@ async fn prepare(
         sleep(POLL_INTERVAL).await;
     }
     check_fallback(parts, lineage).await?;
-    let successor = match Successor::check(lineage, &parts.sockets, false).await {
-        Err(reply) if reply.text == TOO_OLD && parts.cluster.catalog().state().has_format_13() => {
-            let text = format!(
-                "{TOO_OLD}. Don't restart the node with it, because it can't read this cluster's data: install the newer release again."
-            );
-            return Err(Reply::new(Outcome::Failed, text));
-        }
-        checked => checked?,
-    };
+    let successor = Successor::check(lineage, &parts.sockets, false).await?;
     if !parts
         .retired
         .releases()

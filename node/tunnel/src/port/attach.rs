@@ -254,13 +254,7 @@ async fn authenticate(
         Err(_) => return Err(unavailable("timed out waiting for the hello")),
     };
     let grant = grant(directories, request.metadata()).await?;
-    // The oldest sidecars don't send their host, and their default name is their worker's address.
-    let permit = request.extensions().get::<ConnectionPermit>();
-    let host = match permit.and_then(|permit| permit.source) {
-        _ if !hello.host.is_empty() => shown(&hello.host),
-        Some(address) => format!("{address} ({})", shown(&hello.name)),
-        None => shown(&hello.name),
-    };
+    let host = shown(&hello.host);
     let build = shown(&hello.build);
     let foreign_listener = connect::printable(&hello.foreign_listener);
     let accepted = accept_hello(directories, &port.identity.name, hello, grant).await;

@@ -371,7 +371,6 @@ impl<'a> Control<'a> {
         let stall = self.port.health.stall(self.hello.worker);
         let ping = Ping {
             stall,
-            all_report_stalls: stall.is_some(),
             nonce: Heartbeat::nonce(self.began.elapsed()),
             no_quorum: !has_quorum,
             incarnation: self.port.incarnation(self.hello.region),
@@ -414,10 +413,7 @@ impl<'a> Control<'a> {
         let has_clients = home
             .sessions_of(hello.worker)
             .any(|session| home.hold(session).is_none());
-        Some(OnlyWorker {
-            has_clients,
-            may_undrain: true,
-        })
+        Some(OnlyWorker { has_clients })
     }
 
     /// Whether an operator has drained the worker.

@@ -228,7 +228,6 @@ impl WorkerPort {
                 .is_ok();
         let order = OpenTunnel {
             idle_link: true,
-            pipelining: true,
             ..OpenTunnel::default()
         };
         if is_needed

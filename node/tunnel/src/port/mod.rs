@@ -180,7 +180,6 @@ impl WorkerPort {
     pub(crate) fn resumable(&self, order: &mut OpenTunnel) -> Resumable {
         let resumable = self.tickets.resumes.register(self.at());
         order.resume = resumable.secret.ticket.encode();
-        order.pipelining = true;
         resumable
     }
 

@@ -320,7 +320,6 @@ impl WorkerPort {
             attempt: order.attempt,
             grpc: order.grpc,
             resume: order.resume,
-            pipelining: order.pipelining,
             ..session_order(&target, order.returning)
         };
         let message = node_message::Message::OpenTunnel;

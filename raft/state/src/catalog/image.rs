@@ -4,11 +4,11 @@
 //! encoded exactly as older builds encode it, and they can read it.
 
 use super::{Catalog, Indexes, Models, Records};
+use crate::format::SAFE_DEFAULTS_FORMAT;
 use crate::format::{
     ACCESS_FORMAT, ACME_LIMITS_FORMAT, ISOLATION_FORMAT, LIMITS_FORMAT, REMEMBERED_MODELS_FORMAT,
     ROUTES_FORMAT, SETTINGS_FORMAT, SHARES_FORMAT,
 };
-use pontoon_proto::format::SAFE_DEFAULTS_FORMAT;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::ser::SerializeTuple as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

@@ -93,19 +93,17 @@ impl Catalog {
         }
     }
 
-    /// The commands that revoke a key. With `abort_at`, in milliseconds since 1970, they also abort its calls if the format allows.
+    /// The commands that revoke a key. With `abort_at`, in milliseconds since 1970, they also abort its calls.
     pub fn revocation(&self, id: KeyId, abort_at: Option<u64>, actor: &str) -> Vec<Command> {
         let revoke = Command::RevokeKey {
             id,
             actor: actor.to_owned(),
         };
-        let abort = abort_at
-            .filter(|_| self.has_format_13())
-            .map(|value| Command::Set {
-                setting: Setting::Aborted(id),
-                value,
-                actor: actor.to_owned(),
-            });
+        let abort = abort_at.map(|value| Command::Set {
+            setting: Setting::Aborted(id),
+            value,
+            actor: actor.to_owned(),
+        });
         [revoke].into_iter().chain(abort).collect()
     }
 }

@@ -4,9 +4,9 @@
 use super::audit::CLUSTER;
 use super::command::{Command, Incarnation, Pin, RECORD_MAX, Reply, Setting};
 use super::{Catalog, Outcome};
-use crate::format::{ACCESS_FORMAT, RECORDS_FORMAT};
+use crate::format::{ACCESS_FORMAT, RECORDS_FORMAT, SAFE_DEFAULTS_FORMAT};
 use crate::member::TimingProfile;
-use pontoon_proto::format::{FORMAT, MIN_SERVED_FORMAT, SAFE_DEFAULTS_FORMAT};
+use pontoon_proto::format::{FORMAT, MIN_SERVED_FORMAT};
 use serde::{Deserialize, Serialize};
 
 /// The settings of a cluster.
@@ -63,7 +63,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Rejects a command that the last release can't decode, unless the format has risen. It must not enter the log.
+    /// Rejects a command that a member at the catalog's format may not decode (O-UPG-2). It must not enter the log.
     ///
     /// # Errors
     ///
@@ -101,8 +101,8 @@ impl Catalog {
         self.in_format(SAFE_DEFAULTS_FORMAT, what)
     }
 
-    /// Whether the features of [`SAFE_DEFAULTS_FORMAT`] can be stored. Once [`MIN_SERVED_FORMAT`] is 13, serving code need not ask.
-    pub fn has_format_13(&self) -> bool {
+    /// Whether the entries that are applied now remember forgotten models.
+    pub(super) fn has_format_13(&self) -> bool {
         self.format() >= SAFE_DEFAULTS_FORMAT
     }
 

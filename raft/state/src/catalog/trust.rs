@@ -136,9 +136,9 @@ impl Catalog {
         Ok(())
     }
 
-    /// Whether a trust's callers may use the management routes of model servers. All may until that can be stored.
+    /// Whether a trust's callers may use the management routes of model servers.
     pub fn trust_may_manage(&self, party: &TrustedParty) -> bool {
-        !self.has_format_13() || self.records.managing.contains(party)
+        self.records.managing.contains(party)
     }
 
     /// The rules of a trust; the default if it has none.

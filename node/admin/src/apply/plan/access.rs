@@ -16,7 +16,6 @@ use pontoon_raft::catalog::command::{
     Command, KeyKind, Restrictions, Setting, SigningKeys, TrustedParty,
 };
 use pontoon_raft::catalog::public_hash;
-use pontoon_schema::old_defaults;
 
 impl Planner<'_> {
     pub(super) fn keys_and_trusts(
@@ -137,8 +136,7 @@ impl Planner<'_> {
         if matches!(spec.kind, KeyKind::Client { .. }) {
             check_subject(&spec.subject)
                 .map_err(|status| place.error("subject", status.message()))?;
-            spec.no_manage |=
-                !place.has("manage") && self.can_store_default(old_defaults::KEY_MANAGES);
+            spec.no_manage |= !place.has("manage");
         }
         public_routes::check_stateless(&self.catalog, &spec)
             .map_err(|text| place.error("public", text))?;
@@ -196,9 +194,7 @@ impl Planner<'_> {
             place.error("subjects", format!("{problem}: add `subjects` or `claims`, or admit all of them with `subjects = [\"*\"]`"))
         })?;
         let is_new = self.catalog.tenant_trusting(&party).is_none();
-        let manage = request.manage.or_else(|| {
-            (is_new && self.can_store_default(old_defaults::TRUST_MANAGES)).then_some(false)
-        });
+        let manage = request.manage.or(is_new.then_some(false));
         self.run_command(
             place,
             "",

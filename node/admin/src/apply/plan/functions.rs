@@ -11,7 +11,6 @@ use crate::read::names;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use pontoon_raft::catalog::command::{Command, Entity, Function};
 use pontoon_raft::catalog::{SpecError, VersionSpec};
-use pontoon_schema::old_defaults;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -271,12 +270,7 @@ impl Planner<'_> {
         };
         match &present {
             Some(present) => keep_omitted(&mut spec, present, place),
-            None => {
-                let safe = with_safe_defaults(&spec, place);
-                if safe != spec && self.can_store_default(old_defaults::VERSION_IS_SHARED) {
-                    spec = safe;
-                }
-            }
+            None => spec = with_safe_defaults(&spec, place),
         }
         let commands = spec.commands(present.as_ref(), &self.catalog, &self.actor());
         let commands = commands.map_err(|error| match error {

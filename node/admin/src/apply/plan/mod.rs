@@ -22,7 +22,7 @@ use pontoon_raft::catalog::command::{
 };
 use pontoon_raft::directory::Directory;
 use pontoon_raft::machine::Machine as _;
-use pontoon_schema::{derived_id, old_defaults};
+use pontoon_schema::derived_id;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use uuid::Uuid;
@@ -64,7 +64,6 @@ pub(super) fn plan(
         listed: BTreeSet::new(),
         compared: Vec::new(),
         errors: Vec::new(),
-        unsafe_defaults: BTreeSet::new(),
     };
     let unlisted = planner.run(&file);
     if !planner.errors.is_empty() {
@@ -89,12 +88,6 @@ pub(super) fn plan(
                 cure: cure(),
                 ..warning
             })
-            .chain(planner.unsafe_defaults.iter().map(|what| pb::Warning {
-                kind: pontoon_findings::Kind::Setting.into(),
-                what: (*what).to_owned(),
-                cure: old_defaults::RAISE_FORMAT.to_owned(),
-                ..Default::default()
-            }))
             .collect(),
         steps: planner.steps.into_entries(),
         changes,
@@ -118,8 +111,6 @@ struct Planner<'a> {
     /// The records that may have changed, in the order of the diff.
     compared: Vec<Record>,
     errors: Vec<Error>,
-    /// The consequences of the defaults that the catalog's format can't store.
-    unsafe_defaults: BTreeSet<&'static str>,
 }
 
 impl Planner<'_> {
@@ -196,14 +187,6 @@ impl Planner<'_> {
         } else {
             Err(place.error(key, format!("the file has this {kind} twice: remove one")))
         }
-    }
-
-    /// Whether a safe default can be stored. If not, the plan warns of the `consequence`.
-    fn can_store_default(&mut self, consequence: &'static str) -> bool {
-        let can_store = self.catalog.has_format_13();
-        self.unsafe_defaults
-            .extend((!can_store).then_some(consequence));
-        can_store
     }
 
     fn actor(&self) -> String {

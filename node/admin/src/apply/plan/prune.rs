@@ -8,7 +8,6 @@ use crate::apply::table::Place;
 use crate::trust;
 use pontoon_proto::id::{TenantId, VersionId};
 use pontoon_raft::catalog::command::{Command, Entity, KeyKind};
-use pontoon_schema::old_defaults;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Planner<'_> {
@@ -81,10 +80,7 @@ impl Planner<'_> {
         let actor = self.actor();
         let entity = match record.clone() {
             Record::Key(id) => {
-                let abort_at = self
-                    .options
-                    .abort_at
-                    .filter(|_| self.can_store_default(old_defaults::CALLS_CONTINUE));
+                let abort_at = self.options.abort_at;
                 let mut commands = self.catalog.revocation(id, abort_at, &actor).into_iter();
                 return commands.try_for_each(|command| self.run_command(place, "", command));
             }

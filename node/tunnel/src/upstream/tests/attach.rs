@@ -41,6 +41,7 @@ fn hello(worker: WorkerId) -> Hello {
         worker_id: worker.to_bytes().to_vec().into(),
         region: REGION.to_owned(),
         instance: 1,
+        build: env!("CARGO_PKG_VERSION").to_owned(),
         ..Hello::default()
     }
 }
@@ -155,7 +156,7 @@ async fn k_att_10_old_sidecar_is_rejected_with_both_versions_and_its_host_is_rem
     let node = Node::start(&group, 1).await;
     let worker = WorkerId::from_random(random::bytes());
     let hello = Hello {
-        build: "0.5.0".to_owned(),
+        build: "0.8.0".to_owned(),
         host: "gpu-1".to_owned(),
         ..hello(worker)
     };
@@ -167,7 +168,7 @@ async fn k_att_10_old_sidecar_is_rejected_with_both_versions_and_its_host_is_rem
         panic!("the sidecar was accepted");
     };
     assert_eq!(rejection.reason(), Reason::Malformed);
-    for part in ["0.5.0", "0.6.0", env!("CARGO_PKG_VERSION"), "install"] {
+    for part in ["0.8.0", "0.9.0", env!("CARGO_PKG_VERSION"), "install"] {
         assert!(rejection.text.contains(part), "{}", rejection.text);
     }
     assert!(group.directory().worker(worker).is_none());
@@ -176,7 +177,7 @@ async fn k_att_10_old_sidecar_is_rejected_with_both_versions_and_its_host_is_rem
         hosts,
         [(
             "gpu-1".to_owned(),
-            RejectedFor::OldBuild("0.5.0".to_owned())
+            RejectedFor::OldBuild("0.8.0".to_owned())
         )]
     );
 }

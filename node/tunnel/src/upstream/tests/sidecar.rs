@@ -484,6 +484,7 @@ async fn h_21_a_second_hello_under_the_id_of_a_live_one_is_refused() {
         worker_id: id.to_bytes().to_vec().into(),
         region: REGION.to_owned(),
         name: "its copy".to_owned(),
+        build: env!("CARGO_PKG_VERSION").to_owned(),
         instance: group.directory().contact(id).unwrap().instance,
         ..Hello::default()
     };

@@ -87,6 +87,20 @@ fn rules_of(state: &Catalog) -> (Restrictions, SigningKeys) {
 }
 
 #[test]
+fn o_upg_2_setting_that_needs_the_next_format_is_rejected_with_the_way_to_raise_it() {
+    let command = Command::SetTrustManage {
+        party: issuer(),
+        may_manage: true,
+        actor: "ada".to_owned(),
+    };
+    let needed = crate::format::SAFE_DEFAULTS_FORMAT;
+    assert_eq!(in_format(needed).state.check_format(&command), Ok(()));
+    let rejection = in_format(needed - 1).state.check_format(&command);
+    let text = rejection.unwrap_err().to_string();
+    assert!(text.contains("finish-upgrade"), "{text}");
+}
+
+#[test]
 fn format_6_rejects_the_new_commands_and_creates_nothing() {
     let mut world = in_format(ACCESS_FORMAT - 1);
     let other = TrustedParty::Account("nca-2".to_owned());

@@ -101,7 +101,7 @@ fn c_mod_4_model_is_forgotten_by_a_command_or_by_its_last_live_worker() {
 #[test]
 fn name_that_leaves_its_last_list_is_kept_until_it_is_listed_again() {
     let mut state = state_with_models();
-    state.write_format(899, pontoon_proto::format::SAFE_DEFAULTS_FORMAT);
+    state.write_format(899, crate::format::SAFE_DEFAULTS_FORMAT);
     list(&mut state, 1, &["llama", "qwen"]);
     list(&mut state, 2, &["llama"]);
     for (listed, expected) in [(&[][..], &["qwen"][..]), (&["qwen"], &[])] {

@@ -415,6 +415,7 @@ fn replies() -> Vec<Reply> {
             data_epoch: 2,
         },
         Reply::Refused("not now".into()),
+        Reply::Removed("node a was removed".into()),
     ]
 }
 
@@ -719,7 +720,7 @@ fn state_with_managing_trust() -> Catalog {
         model,
         actor: actor(),
     };
-    state.write_format(899, pontoon_proto::format::SAFE_DEFAULTS_FORMAT);
+    state.write_format(899, crate::format::SAFE_DEFAULTS_FORMAT);
     let key = state
         .keys()
         .find(|key| matches!(key.kind, KeyKind::Client { .. }) && !state.one_session(key.id))

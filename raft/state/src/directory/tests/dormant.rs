@@ -207,7 +207,7 @@ fn returned_sessions_beyond_their_users_limit_become_preemptible_oldest_first() 
         (3, 3, true, [true, true, false]),
         (1, 0, false, [false, false, false]),
     ] {
-        let mut world = World::of(pontoon_proto::format::SAFE_DEFAULTS_FORMAT);
+        let mut world = World::of(crate::format::SAFE_DEFAULTS_FORMAT);
         world.apply(attach(1, SIDECAR, true));
         for number in 1..=3 {
             super::users::open_as(&mut world, 1, 1, Some(3), number);
