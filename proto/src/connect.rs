@@ -22,9 +22,6 @@ const PREFACE_START: &[u8] = PREFACE.split_at(4).0;
 /// found within 10 s (C-RSM-5).
 pub const GRACE_DEFAULT: Duration = Duration::from_secs(9);
 
-/// The cause of death that a sidecar reports if it was asked to stop. Nodes count no loss for it, so the text is fixed.
-pub const STOPPING_CAUSE: &str = "the sidecar is stopping";
-
 /// Timeouts grow with the round trip between a sidecar and a node, up to this round trip.
 pub const ROUND_TRIP_MAX: Duration = Duration::from_secs(4);
 
@@ -255,16 +252,8 @@ pub const PROBED: &str = "HTTP/1.1 200 OK\r\nX-PONTOON-Probe: 1\r\n\r\n";
 /// and an unauthenticated peer receives no more than it has sent.
 pub const PROBE_TRANSFER: u64 = 128 * 1024;
 
-/// The rejection of a hello with a malformed session. All releases validate the sessions last, so `pontoon sidecar --check`
-/// provokes this rejection to validate the rest without attaching.
-pub const MALFORMED_SESSION: &str = "request_id must have 16 bytes";
-
 /// The remedy if another user's server has the worker's port.
 pub const FOREIGN_LISTENER_ADVICE: &str = "stop that server; to use it instead, run the install line again with its options, or restart a sidecar that was not installed";
-
-/// The beginning of the rejection of a hello with an unknown region. A sidecar keeps trying, because that region's first node may
-/// join later (K-ATT-11).
-pub const NO_REGION: &str = "there is no region";
 
 fn answer(status: &str, text: &str) -> String {
     format!(

@@ -25,11 +25,6 @@ pub type Replies<T> = BoxStream<'static, Result<T, Status>>;
 /// The future of a server's HTTP response.
 pub(crate) type Served = BoxFuture<'static, Result<http::Response<Body>, !>>;
 
-/// The message of an error that was written as `CODE_NAME: message`, if it has this code.
-pub fn strip_code(error: &str, code: Code) -> Option<&str> {
-    error.strip_prefix(code_name(code))?.strip_prefix(": ")
-}
-
 /// The status code by its name in the gRPC specification.
 pub fn code_name(code: Code) -> &'static str {
     match code {

@@ -144,6 +144,7 @@ impl Wrapper {
                 node: to,
                 cause: "the message was lost".into(),
                 unsent: false,
+                rejection: None,
             })
         }
         .boxed()

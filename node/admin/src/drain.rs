@@ -3,7 +3,6 @@
 use super::access::Caller;
 use super::{Context, GROUP_WAIT};
 use pontoon_proto::admin as pb;
-use pontoon_proto::grpc::strip_code;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer::NodeState;
 use pontoon_proto::peer::node_state::Stage;
@@ -92,15 +91,12 @@ impl Context {
         self.peers
             .drain(id, to, RESPONSE_TIMEOUT)
             .await
-            .map_err(|error| {
-                let text = error.cause.clone();
-                match strip_code(&text, tonic::Code::FailedPrecondition) {
-                    Some(why) => Status::failed_precondition(why.to_owned()),
-                    None => Status::unavailable(format!(
-                        "node {} is not responding ({text}): retry, or use its own admin address",
-                        node.name
-                    )),
-                }
+            .map_err(|error| match error.rejection {
+                Some(why) => Status::failed_precondition(why),
+                None => Status::unavailable(format!(
+                    "node {} is not responding ({}): retry, or use its own admin address",
+                    node.name, error.cause
+                )),
             })
     }
 
@@ -156,6 +152,7 @@ pub(super) fn fill_state(view: &mut pb::Node, state: &NodeState) {
     view.build.clone_from(&state.build);
     view.trouble.clone_from(&state.trouble);
     view.has_lost_disk = state.has_lost_disk;
+    view.has_full_disk = state.has_full_disk;
     view.users.clone_from(&state.users);
     let process = |one: &pontoon_proto::peer::Process| pb::NodeProcess {
         pid: one.pid,

@@ -30,8 +30,30 @@ const RESERVED: [&str; 7] = [
     "function-id",
 ];
 
+/// A setting that is invalid.
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
+pub(super) struct InvalidSetting {
+    /// Its key in a catalog file; empty if no single one is at fault.
+    pub(super) key: &'static str,
+    pub(super) text: String,
+}
+
+impl InvalidSetting {
+    fn new(key: &'static str, text: impl Into<String>) -> Self {
+        let text = text.into();
+        Self { key, text }
+    }
+}
+
+impl From<InvalidSetting> for Status {
+    fn from(error: InvalidSetting) -> Self {
+        Self::invalid_argument(error.text)
+    }
+}
+
 /// Validates a policy, and fills in the defaults. The ids of the result are nil.
-pub(super) fn from_message(mut asked: pb::VersionPolicy) -> Result<VersionSpec, Status> {
+pub(super) fn from_message(mut asked: pb::VersionPolicy) -> Result<VersionSpec, InvalidSetting> {
     let interface = interface(&mut asked)?;
     let models = models(&asked)?;
     let affinity = affinity(&asked)?;
@@ -39,7 +61,8 @@ pub(super) fn from_message(mut asked: pb::VersionPolicy) -> Result<VersionSpec, 
         without_sessions(&asked)?;
     }
     if asked.retry && affinity.is_none() {
-        return Err(Status::invalid_argument(
+        return Err(InvalidSetting::new(
+            "retry",
             "retry applies only to stateless versions: omit it, or make the version stateless",
         ));
     }
@@ -221,11 +244,11 @@ pub(super) fn regions(spill: &str, names: &[String]) -> Result<Regions, Status> 
 }
 
 /// Reads the interface of a policy, and applies the settings that it implies. `None` if it has none.
-fn interface(policy: &mut pb::VersionPolicy) -> Result<Option<Interface>, Status> {
+fn interface(policy: &mut pb::VersionPolicy) -> Result<Option<Interface>, InvalidSetting> {
     let api = match policy.api.as_str() {
         "" => None,
         "openai" => Some(Api::Openai),
-        _ => return Err(Status::invalid_argument("api must be `openai`, or empty")),
+        _ => return Err(InvalidSetting::new("api", "api must be `openai`, or empty")),
     };
     let session_header = match policy.session_header.as_str() {
         "" => None,
@@ -237,7 +260,7 @@ fn interface(policy: &mut pb::VersionPolicy) -> Result<Option<Interface>, Status
         Some(("path", segment)) => {
             let segment = segment.parse().ok().filter(|segment| *segment > 0);
             Some(SessionKey::Path(segment.ok_or_else(|| {
-                Status::invalid_argument(
+                InvalidSetting::new("session_key", 
                     "session_key `path:N` needs the number of a segment, from 1 to 255, such as `path:1`",
                 )
             })?))
@@ -248,13 +271,15 @@ fn interface(policy: &mut pb::VersionPolicy) -> Result<Option<Interface>, Status
             name,
         )?)),
         _ => {
-            return Err(Status::invalid_argument(
+            return Err(InvalidSetting::new(
+                "session_key",
                 "session_key must be `query:NAME` or `header:NAME`, `path:N` or `subject`, such as `query:room`",
             ));
         }
     };
     if session_header.is_some() && session_key == session_header.clone().map(SessionKey::Header) {
-        return Err(Status::invalid_argument(
+        return Err(InvalidSetting::new(
+            "session_header",
             "session_header and session_key name the same header: omit one",
         ));
     }
@@ -283,8 +308,8 @@ fn interface(policy: &mut pb::VersionPolicy) -> Result<Option<Interface>, Status
 }
 
 /// The allowed models, sorted; empty for `auto`.
-fn models(policy: &pb::VersionPolicy) -> Result<Option<Vec<String>>, Status> {
-    let invalid = |text: &str| Err(Status::invalid_argument(format!("models {text}")));
+fn models(policy: &pb::VersionPolicy) -> Result<Option<Vec<String>>, InvalidSetting> {
+    let invalid = |text: &str| Err(InvalidSetting::new("models", format!("models {text}")));
     let mut names: Vec<String> = policy
         .models
         .iter()
@@ -309,23 +334,29 @@ fn models(policy: &pb::VersionPolicy) -> Result<Option<Vec<String>>, Status> {
     }
 }
 
-fn session_header(field: &str, name: &str) -> Result<String, Status> {
+fn session_header(field: &'static str, name: &str) -> Result<String, InvalidSetting> {
     let name = request_header(field, name)?;
     if RESERVED.contains(&name.as_str())
         || name.starts_with("nvcf-")
         || name.starts_with("x-pontoon-")
     {
-        return Err(Status::invalid_argument(format!(
-            "{field} can't be {name}, which has another meaning: name the application's own header, such as mcp-session-id"
-        )));
+        return Err(InvalidSetting::new(
+            field,
+            format!(
+                "{field} can't be {name}, which has another meaning: name the application's own header, such as mcp-session-id"
+            ),
+        ));
     }
     Ok(name)
 }
 
 /// Validates the name of an end-to-end request header in a policy's `field`, and returns it in lower case.
-fn request_header(field: &str, name: &str) -> Result<String, Status> {
+fn request_header(field: &'static str, name: &str) -> Result<String, InvalidSetting> {
     let header = HeaderName::from_str(name).map_err(|_| {
-        Status::invalid_argument(format!("{field} needs the name of a header, not {name:?}"))
+        InvalidSetting::new(
+            field,
+            format!("{field} needs the name of a header, not {name:?}"),
+        )
     })?;
     // RFC 9113 8.2.2 and 8.3.1.
     let of_connections = [
@@ -338,32 +369,37 @@ fn request_header(field: &str, name: &str) -> Result<String, Status> {
         UPGRADE,
     ];
     if of_connections.contains(&header) {
-        return Err(Status::invalid_argument(format!(
-            "{field} can't use {header}, a connection-specific header that HTTP/2 calls don't \
+        return Err(InvalidSetting::new(
+            field,
+            format!(
+                "{field} can't use {header}, a connection-specific header that HTTP/2 calls don't \
              have: name a header that clients set for each call"
-        )));
+            ),
+        ));
     }
     Ok(header.as_str().to_owned())
 }
 
 /// Whether a placement is `pack`.
-fn packs(placement: &str) -> Result<bool, Status> {
+fn packs(placement: &str) -> Result<bool, InvalidSetting> {
     match placement {
         "" | "spread" => Ok(false),
         "pack" => Ok(true),
-        _ => Err(Status::invalid_argument(
+        _ => Err(InvalidSetting::new(
+            "placement",
             "placement must be `spread` or `pack`",
         )),
     }
 }
 
 /// Validates the affinity header of a stateless version, and returns its name. `None` for a version with sessions.
-fn affinity(asked: &pb::VersionPolicy) -> Result<Option<String>, Status> {
+fn affinity(asked: &pb::VersionPolicy) -> Result<Option<String>, InvalidSetting> {
     let named = asked.affinity.as_str();
     match (asked.stateless, named) {
         (false, "") => return Ok(None),
         (false, _) => {
-            return Err(Status::invalid_argument(
+            return Err(InvalidSetting::new(
+                "affinity",
                 "affinity applies only to stateless versions: omit it, or make the version stateless",
             ));
         }
@@ -374,15 +410,18 @@ fn affinity(asked: &pb::VersionPolicy) -> Result<Option<String>, Status> {
         .strip_prefix("header:")
         .filter(|name| HeaderName::from_str(name).is_ok())
     else {
-        return Err(Status::invalid_argument(format!(
-            "affinity must be `header:` and the name of a request header, as in `header:x-user`, not {named:?}"
-        )));
+        return Err(InvalidSetting::new(
+            "affinity",
+            format!(
+                "affinity must be `header:` and the name of a request header, as in `header:x-user`, not {named:?}"
+            ),
+        ));
     };
     request_header("affinity", name).map(Some)
 }
 
 /// Rejects session settings in the policy of a stateless version.
-fn without_sessions(asked: &pb::VersionPolicy) -> Result<(), Status> {
+fn without_sessions(asked: &pb::VersionPolicy) -> Result<(), InvalidSetting> {
     let set = [
         ("window_ms", asked.window_ms.is_some()),
         ("window_max_ms", asked.window_max_ms.is_some()),
@@ -395,23 +434,27 @@ fn without_sessions(asked: &pb::VersionPolicy) -> Result<(), Status> {
     ];
     match set.iter().find(|(_, set)| *set) {
         None => Ok(()),
-        Some((name, _)) => Err(Status::invalid_argument(format!(
-            "a stateless version has no sessions, so {name} does not apply: omit it"
-        ))),
+        Some((name, _)) => Err(InvalidSetting::new(
+            "",
+            format!("a stateless version has no sessions, so {name} does not apply: omit it"),
+        )),
     }
 }
 
-fn policy(asked: pb::VersionPolicy) -> Result<VersionPolicy, Status> {
+fn policy(asked: pb::VersionPolicy) -> Result<VersionPolicy, InvalidSetting> {
     let usual = VersionPolicy::default();
     let window_ms = asked.window_ms.unwrap_or(usual.window_ms);
     let window_max_ms = asked
         .window_max_ms
         .unwrap_or(usual.window_max_ms.max(window_ms));
     if window_ms > window_max_ms {
-        return Err(Status::invalid_argument(format!(
-            "window_ms is {window_ms}, above window_max_ms, which is {window_max_ms}: lower \
+        return Err(InvalidSetting::new(
+            "window",
+            format!(
+                "window_ms is {window_ms}, above window_max_ms, which is {window_max_ms}: lower \
              window_ms, or raise window_max_ms"
-        )));
+            ),
+        ));
     }
     Ok(VersionPolicy {
         slots: asked.slots.max(1),
@@ -425,7 +468,8 @@ fn policy(asked: pb::VersionPolicy) -> Result<VersionPolicy, Status> {
             "never" => Pin::Never,
             "strict" => Pin::Strict,
             _ => {
-                return Err(Status::invalid_argument(
+                return Err(InvalidSetting::new(
+                    "pin",
                     "pin must be `strict`, `connection` or `never`",
                 ));
             }
@@ -487,7 +531,7 @@ mod tests {
             (true, "header:Keep-Alive", "can't use keep-alive"),
         ] {
             let status = asked(stateless, wrong).unwrap_err();
-            assert!(status.message().contains(why), "{status}");
+            assert!(status.text.contains(why), "{status}");
         }
     }
 
@@ -500,7 +544,7 @@ mod tests {
         assert_eq!(policy(asked.clone()).unwrap().window_max_ms, 900_000);
         asked.window_max_ms = Some(1_000);
         let status = policy(asked).unwrap_err();
-        assert!(status.message().contains("window_ms"), "{status}");
-        assert!(status.message().contains("window_max_ms"), "{status}");
+        assert!(status.text.contains("window_ms"), "{status}");
+        assert!(status.text.contains("window_max_ms"), "{status}");
     }
 }

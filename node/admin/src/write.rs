@@ -359,7 +359,7 @@ fn into_status(reply: Reply) -> Result<(), Status> {
         Reply::Conflict(text) => Err(Status::already_exists(text)),
         Reply::NotFound(text) => Err(Status::not_found(text)),
         Reply::Invalid(text) => Err(Status::invalid_argument(text)),
-        Reply::Refused(text) => Err(Status::failed_precondition(text)),
+        Reply::Refused(text) | Reply::Removed(text) => Err(Status::failed_precondition(text)),
         Reply::Stale | Reply::Admitted { .. } => {
             Err(Status::internal("unexpected response from the catalog"))
         }

@@ -9,7 +9,7 @@ impl ClusterView {
     /// The finding of a node that has lost its disk. It stands for the node's replicas, and for the quorums that they cost.
     pub(super) fn of_disk(&self, node: &pb::Node) -> Finding {
         let name = &node.name;
-        let is_full = node.trouble.contains("No space left") || node.trouble.contains("free up");
+        let is_full = pontoon_proto::sentences::has_full_disk(node);
         let state = if is_full { "is full" } else { "has failed" };
         let cure = if self.has_copies(name) && !is_full {
             "repair that disk; if you replace it, restart the node with an empty data directory"

@@ -287,6 +287,7 @@ fn o_wrn_3_full_disk_comes_first_and_its_only_copy_is_kept() {
     seen.nodes[0].trouble =
         "it can no longer write to its data directory: No space left".to_owned();
     seen.nodes[0].has_lost_disk = true;
+    seen.nodes[0].has_full_disk = Some(true);
     seen.groups = vec![pb::Group {
         failed: "cannot write".to_owned(),
         ..group(1, -1)
@@ -305,6 +306,7 @@ fn o_wrn_3_full_disk_comes_first_and_its_only_copy_is_kept() {
         )
     );
     seen.nodes[0].trouble = "a write to its data directory has hung".to_owned();
+    seen.nodes[0].has_full_disk = Some(false);
     let advises_emptying = |seen: &ClusterView| {
         seen.findings(None)
             .iter()

@@ -160,6 +160,7 @@ impl Peers {
                 node: with,
                 cause: "this node's data directory may be an outdated copy".into(),
                 unsent: true,
+                rejection: None,
             })
         }
     }

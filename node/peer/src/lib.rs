@@ -541,6 +541,7 @@ impl Peers {
             node: to,
             cause: "its response has no valid data directory id".into(),
             unsent: false,
+            rejection: None,
         })
     }
 
@@ -627,6 +628,7 @@ impl Peers {
                     reply.node
                 ),
                 unsent: false,
+                rejection: None,
             });
         }
         self.0.copies.compare(to, age, reply.before);
@@ -683,6 +685,7 @@ impl Peers {
                 node: to,
                 cause,
                 unsent: true,
+                rejection: None,
             })?;
             match timeout_at(start + within, send(connection)).await {
                 Ok(Ok(response)) => Ok(response.into_inner()),
@@ -691,6 +694,7 @@ impl Peers {
                     node: to,
                     cause: format!("no response within {within:?}"),
                     unsent: false,
+                    rejection: None,
                 }),
             }
         }
@@ -703,6 +707,7 @@ impl Peers {
             node: to,
             cause: "its address is unknown".into(),
             unsent: true,
+            rejection: None,
         })?;
         let new = || {
             Route::new(Dialer {
@@ -749,6 +754,8 @@ fn unreachable(node: NodeId, status: &Status) -> Unreachable {
         node,
         cause: format!("{}: {}", code_name(status.code()), status.message()),
         unsent,
+        rejection: (status.code() == tonic::Code::FailedPrecondition)
+            .then(|| status.message().to_owned()),
     }
 }
 

@@ -5,7 +5,6 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_net::tasks;
-use pontoon_proto::grpc::strip_code;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer::{NodeState, PingReply};
 use pontoon_raft::group::network::Unreachable;
@@ -212,8 +211,7 @@ impl Peers {
             said.clear(&peer.name);
             return;
         };
-        let refused = strip_code(&error.cause, tonic::Code::FailedPrecondition).is_some()
-            && self.0.me.at.boot > 0;
+        let refused = error.rejection.is_some() && self.0.me.at.boot > 0;
         if refused && said.is_new(&peer.name, &error.cause) {
             tracing::warn!(
                 node = peer.name,

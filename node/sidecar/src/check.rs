@@ -10,7 +10,7 @@ use super::worker::detected::Detected;
 use super::worker::health::{LastReceived, WorkerState};
 use super::worker::identity::owners::Layout;
 use super::worker::identity::{Identity, Platform};
-use super::worker::{forwarder, host, http, shared_port};
+use super::worker::{host, http, shared_port};
 use crate::incarnation::process_record;
 use crate::worker::models;
 use ::http::StatusCode;
@@ -18,8 +18,9 @@ use pontoon_net::clock;
 use pontoon_net::discovery::address::Address;
 use pontoon_net::socket::{self, TcpStream};
 use pontoon_net::tls::Stream;
-use pontoon_proto::connect::{MALFORMED_SESSION, PROBE_TRANSFER, WorkerProtocol, printable};
-use pontoon_proto::worker::refused::Reason;
+use pontoon_proto::connect::{PROBE_TRANSFER, WorkerProtocol, printable};
+use pontoon_proto::sentences;
+use pontoon_proto::worker::refused::{Detail, Reason};
 use serde::{Deserialize, Serialize};
 use std::fmt::Display;
 use std::io;
@@ -269,7 +270,7 @@ impl Check<'_> {
 
     async fn tls_advice(&self, address: &str, error: &ConnectError) -> &'static str {
         match (
-            error.cause == TIMED_OUT,
+            error.has_timed_out(),
             self.settings.transport.is_https(address),
         ) {
             // The ClientHello is the first large packet.
@@ -305,7 +306,7 @@ impl Check<'_> {
             FailedStep::new("key", printable(&error.to_string()), advice)
         })?;
         let (code, advice) = match rejection.reason() {
-            Reason::Malformed if rejection.text == MALFORMED_SESSION => {
+            _ if sentences::detail(&rejection) == Detail::CheckPassed => {
                 self.findings.is_stateless |= rejection.stateless;
                 self.needs_model_list |= rejection.needs_model_list;
                 self.report(
@@ -557,7 +558,7 @@ impl Check<'_> {
                     "wait until it is ready, or correct --health",
                 ))
             }
-            WorkerState::Stopped(cause) if is_installation && cause == forwarder::NO_SERVER => {
+            WorkerState::Stopped(cause) if is_installation && probe.has_no_server() => {
                 self.report("warning", "health", cause);
                 let advice = "the worker gets calls once its server listens; in a container, that must be on 0.0.0.0";
                 self.report("", "", advice);

@@ -451,13 +451,14 @@ async fn live(
             Err(stop) => (IncarnationEnd::Rejected(stop), String::new()),
         },
         () = incarnation.spent.cancelled() => (IncarnationEnd::Died, "its session has ended".to_owned()),
-        () = leave::run(incarnation, &mut leaving) => (IncarnationEnd::Left, pontoon_proto::connect::STOPPING_CAUSE.to_owned()),
+        () = leave::run(incarnation, &mut leaving) => (IncarnationEnd::Left, pontoon_proto::sentences::STOPPING.to_owned()),
     };
-    let stopped =
-        matches!(ended, IncarnationEnd::Left) && incarnation.status.borrow().keeps_sessions;
-    incarnation
-        .status
-        .send_modify(|status| status.stopped = stopped);
+    let is_leaving = matches!(ended, IncarnationEnd::Left);
+    let stopped = is_leaving && incarnation.status.borrow().keeps_sessions;
+    incarnation.status.send_modify(|status| {
+        status.is_leaving = is_leaving;
+        status.stopped = stopped;
+    });
     match ended {
         _ if stopped => {
             tracing::info!(%worker, sessions = incarnation.held().len(), "stopping; sessions end unless another sidecar takes over within 8 s")
@@ -521,7 +522,7 @@ async fn healthy(probe: &mut Probe, settings: &Arc<Settings>) -> Result<bool, St
             WorkerState::Alive { serving } => match port::of_another_sidecar(settings) {
                 None => return Ok(serving),
                 Some(cause) => {
-                    first_start::report(&cause);
+                    first_start::report_taken_port(&cause);
                     probe.reset();
                     cause
                 }

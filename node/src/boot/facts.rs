@@ -129,6 +129,11 @@ pub(super) fn switch(parts: &Parts, draining: Draining) -> DrainControl {
                 Vec::new()
             },
             has_lost_disk: disk.is_some(),
+            has_full_disk: disk.as_ref().map(|_| {
+                cluster
+                    .storage_failure()
+                    .is_some_and(|failure| failure.is_full)
+            }),
             trouble: disk.or_else(&trouble).unwrap_or_default(),
             warnings: warnings(),
             notes: rejected_sidecars(&cluster, &activity),

@@ -202,10 +202,8 @@ async fn request_admission(
         for node in peers.known() {
             match peers.admit_me(node, request.clone(), REQUEST_TIMEOUT).await {
                 Ok(reply) if !reply.refused.is_empty() => {
-                    let is_held = config.max_format < FORMAT
-                        && reply
-                            .refused
-                            .contains(pontoon_raft::catalog::FORMAT_TOO_OLD);
+                    let held_back = u32::from(config.max_format) + 1..=u32::from(FORMAT);
+                    let is_held = held_back.contains(&reply.format);
                     let advice = if is_held {
                         ", or remove cluster.max_format"
                     } else {
@@ -396,11 +394,12 @@ async fn handle_admission(
         Reply::Admitted { node, data_epoch } => Ok(pb::AdmitReply {
             node: u64::from(node.0),
             life: data_epoch,
-            refused: String::new(),
             cluster: peers.me().cluster.to_vec().into(),
+            ..pb::AdmitReply::default()
         }),
         Reply::Conflict(text) | Reply::Invalid(text) | Reply::Refused(text) => Ok(pb::AdmitReply {
             refused: text,
+            format: cluster.catalog().state().format().into(),
             ..pb::AdmitReply::default()
         }),
         other => Err(Status::internal(format!(

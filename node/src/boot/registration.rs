@@ -77,17 +77,10 @@ async fn step(
         (None, Membership::Registered(boot, of)) if (boot, of) == (at, generation) => {
             Membership::Registered(boot, of)
         }
-        (None, _) => match announce(state, config, cluster, at).await {
-            Ok(true) => Membership::Registered(at, generation),
-            Ok(false) => Membership::Unregistered,
-            Err(why) => {
-                return Err(RemovalReason {
-                    // This replica may never get the entry.
-                    removed: why.contains(pontoon_raft::catalog::NODE_REMOVED),
-                    why,
-                });
-            }
-        },
+        (None, _) if announce(state, config, cluster, at).await? => {
+            Membership::Registered(at, generation)
+        }
+        (None, _) => Membership::Unregistered,
     };
     propose_incarnation(state, cluster).await;
     Ok(next)
@@ -142,7 +135,7 @@ async fn announce(
     config: &Config,
     cluster: &Cluster,
     at: NodeBoot,
-) -> Result<bool, String> {
+) -> Result<bool, RemovalReason> {
     let identity = cluster.identity();
     let data_epoch = identity.assigned().map_or(0, |(_, data_epoch)| data_epoch);
     // Admission has written the region into the node's record. A replica without that record is behind, and may still
@@ -180,15 +173,23 @@ async fn announce(
         format: config.max_format,
         status: NodeStatus::Member,
     };
+    let rejected = |why: &str, removed| RemovalReason {
+        why: format!("the catalog rejected this node: {why}"),
+        removed,
+    };
     let put = cluster.catalog().propose(Command::PutNode(node), WITHIN);
     match put.await.map(|proposed| proposed.reply) {
         Ok(Reply::Done) => Ok(true),
-        Ok(Reply::Refused(why) | Reply::Conflict(why) | Reply::Invalid(why)) => {
-            Err(format!("the catalog rejected this node: {why}"))
-        }
+        // This replica may never get the entry of a removal.
+        Ok(Reply::Removed(why)) => Err(rejected(&why, true)),
+        Ok(Reply::Refused(why)) => Err(rejected(&why, pontoon_proto::sentences::is_removal(&why))),
+        Ok(Reply::Conflict(why) | Reply::Invalid(why)) => Err(rejected(&why, false)),
         // The catalog has a later boot epoch for this name. It is another process's, because this one registers in
         // order.
-        Ok(Reply::Stale) => Err(out_of_date(config, cluster)),
+        Ok(Reply::Stale) => Err(RemovalReason {
+            why: out_of_date(config, cluster),
+            removed: false,
+        }),
         Ok(reply) => {
             tracing::debug!(%reply, "the catalog has not accepted this node's registration yet");
             Ok(false)

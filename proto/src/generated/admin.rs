@@ -382,6 +382,9 @@ pub struct Node {
     /// Its processes, while it has a retired one.
     #[prost(message, repeated, tag = "32")]
     pub processes: ::prost::alloc::vec::Vec<NodeProcess>,
+    /// With `has_lost_disk`: whether that disk is full.
+    #[prost(bool, optional, tag = "33")]
+    pub has_full_disk: ::core::option::Option<bool>,
 }
 /// One process of a node that was reloaded.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]

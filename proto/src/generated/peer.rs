@@ -849,6 +849,9 @@ pub struct NodeState {
     /// Its processes, while it has a retired one.
     #[prost(message, repeated, tag = "35")]
     pub processes: ::prost::alloc::vec::Vec<Process>,
+    /// With `has_lost_disk`: whether that disk is full.
+    #[prost(bool, optional, tag = "36")]
+    pub has_full_disk: ::core::option::Option<bool>,
 }
 /// Nested message and enum types in `NodeState`.
 pub mod node_state {
@@ -1451,6 +1454,9 @@ pub struct AdmitReply {
     /// The cluster's id, which can't be derived from a later join token.
     #[prost(bytes = "bytes", tag = "4")]
     pub cluster: ::prost::bytes::Bytes,
+    /// With `refused`: the cluster's stored format, if the catalog has rejected the node.
+    #[prost(uint32, tag = "5")]
+    pub format: u32,
 }
 /// Describes a node that is about to join.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

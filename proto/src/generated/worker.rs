@@ -261,6 +261,9 @@ pub struct WorkerDead {
     /// The cause, for logs.
     #[prost(string, tag = "1")]
     pub cause: ::prost::alloc::string::String,
+    /// The sidecar was asked to stop, so nodes count no loss.
+    #[prost(bool, optional, tag = "2")]
+    pub is_stop: ::core::option::Option<bool>,
 }
 /// Requests that the worker get no new sessions.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -676,6 +679,9 @@ pub struct Refused {
     /// In the same response: the version has `--models auto`.
     #[prost(bool, tag = "6")]
     pub needs_model_list: bool,
+    /// With REASON_MALFORMED: the case.
+    #[prost(enumeration = "refused::Detail", tag = "7")]
+    pub detail: i32,
 }
 /// Nested message and enum types in `Refused`.
 pub mod refused {
@@ -732,6 +738,40 @@ pub mod refused {
                 "REASON_ATTACHED_HERE" => Some(Self::AttachedHere),
                 "REASON_TAKE_OVER" => Some(Self::TakeOver),
                 "REASON_REPLACED" => Some(Self::Replaced),
+                _ => None,
+            }
+        }
+    }
+    /// The cases of REASON_MALFORMED that a sidecar acts on.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+    #[repr(i32)]
+    pub enum Detail {
+        /// None of them.
+        Unspecified = 0,
+        /// Only a session in `held` is malformed. That is validated last, so `pontoon sidecar --check` provokes this rejection to validate
+        /// the rest without attaching.
+        CheckPassed = 1,
+        /// The region does not exist. The sidecar keeps trying, because its first node may join later.
+        RegionUnknown = 2,
+    }
+    impl Detail {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "DETAIL_UNSPECIFIED",
+                Self::CheckPassed => "DETAIL_CHECK_PASSED",
+                Self::RegionUnknown => "DETAIL_REGION_UNKNOWN",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "DETAIL_UNSPECIFIED" => Some(Self::Unspecified),
+                "DETAIL_CHECK_PASSED" => Some(Self::CheckPassed),
+                "DETAIL_REGION_UNKNOWN" => Some(Self::RegionUnknown),
                 _ => None,
             }
         }

@@ -349,7 +349,7 @@ impl Cluster {
     }
 
     /// The error that has stopped writes to this node's disk, if any. The process must then be restarted.
-    pub fn storage_failure(&self) -> Option<String> {
+    pub fn storage_failure(&self) -> Option<crate::store::Failure> {
         self.0.keeper.store.failure()
     }
 
@@ -358,7 +358,7 @@ impl Cluster {
         let mut failures = self.0.keeper.store.failures();
         let why = failures.wait_for(Option::is_some).await;
         match why.ok().and_then(|why| why.clone()) {
-            Some(why) => why,
+            Some(why) => why.text,
             // The store was closed: the process is shutting down.
             None => std::future::pending().await,
         }

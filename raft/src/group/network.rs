@@ -95,4 +95,6 @@ pub struct Unreachable {
     pub cause: String,
     /// Whether the message definitely never left this node, so that a retry elsewhere is always safe.
     pub unsent: bool,
+    /// The peer's reason, if it has received the message and rejected it for its own state.
+    pub rejection: Option<String>,
 }

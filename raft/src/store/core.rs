@@ -26,6 +26,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{oneshot, watch};
 
+/// The error that has stopped a store.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub struct Failure {
+    /// The error, with its remedy.
+    pub text: String,
+    /// The disk has no space left.
+    pub is_full: bool,
+}
+
 /// Keys deleted in one cleanup step, which delays the next append by about 2 ms.
 const STEP_KEYS: usize = 256;
 
@@ -76,14 +86,14 @@ pub(super) struct Core {
     waiting: Vec<Done>,
     written: Written,
     /// The first failed write or sync. Nothing is acknowledged after it.
-    failure: watch::Sender<Option<String>>,
+    failure: watch::Sender<Option<Failure>>,
 }
 
 impl Core {
     /// Reads the slots, and decides whether the engine can be trusted.
     pub(super) fn new(
         mut engine: Box<dyn Engine>,
-        failure: watch::Sender<Option<String>>,
+        failure: watch::Sender<Option<Failure>>,
     ) -> Result<Core, StoreError> {
         let slots = engine.slots().map_err(StoreError::Engine)?;
         let found = durable::read(&slots)
@@ -199,7 +209,7 @@ impl Core {
 
     /// The error that has stopped the store.
     #[cfg(test)]
-    pub(super) fn failure(&self) -> Option<String> {
+    pub(super) fn failure(&self) -> Option<Failure> {
         self.failure.borrow().clone()
     }
 
@@ -228,7 +238,7 @@ impl Core {
         for done in self.waiting.drain(..) {
             done(match &failure {
                 None => Ok(()),
-                Some(why) => Err(io::Error::other(why.clone())),
+                Some(why) => Err(io::Error::other(why.to_string())),
             });
         }
         if failure.is_none() {
@@ -331,7 +341,7 @@ impl Core {
     fn usable(&self) -> io::Result<()> {
         match &*self.failure.borrow() {
             None => Ok(()),
-            Some(why) => Err(io::Error::other(why.clone())),
+            Some(why) => Err(io::Error::other(why.to_string())),
         }
     }
 
@@ -340,9 +350,11 @@ impl Core {
         if self.failure.borrow().is_some() {
             return;
         }
-        let advice = match error.kind() {
-            io::ErrorKind::StorageFull => "free up disk space",
-            _ => "check its disk",
+        let is_full = error.kind() == io::ErrorKind::StorageFull;
+        let advice = if is_full {
+            "free up disk space"
+        } else {
+            "check its disk"
         };
         if Unreadable::is(&error) {
             // Mark the engine as damaged. Otherwise every later process would hit the same error some time after its start.
@@ -358,8 +370,8 @@ impl Core {
             "storage failed: this process stops its groups and acknowledges no more writes; acknowledged writes are \
              kept; {advice}"
         );
-        self.failure
-            .send_replace(Some(format!("storage failed: {error}; {advice}")));
+        let text = format!("storage failed: {error}; {advice}");
+        self.failure.send_replace(Some(Failure { text, is_full }));
     }
 
     fn of(&mut self, group: GroupId) -> io::Result<&mut OpenLog> {

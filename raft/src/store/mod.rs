@@ -29,7 +29,7 @@ pub mod snapshot;
 mod tests;
 mod writer;
 
-pub use self::core::Written;
+pub use self::core::{Failure, Written};
 pub use error::StoreError;
 pub use job::Recovered;
 pub use log::Log;

@@ -3,7 +3,7 @@
 //! The jobs of all groups arrive in order through one bounded queue. The thread drains it, applies the jobs, syncs once, and
 //! only then acknowledges them (group commit). Purged entries are deleted in small steps while the queue is empty.
 
-use super::core::{Core, Written};
+use super::core::{Core, Failure, Written};
 use super::disk::SledEngine;
 use super::engine::Engine;
 use super::error::StoreError;
@@ -25,7 +25,7 @@ const BATCH_JOBS: usize = 1024;
 #[derive(Clone)]
 pub struct Store {
     jobs: Jobs,
-    failure: watch::Receiver<Option<String>>,
+    failure: watch::Receiver<Option<Failure>>,
     written: Written,
 }
 
@@ -98,7 +98,7 @@ impl Store {
     }
 
     /// The error that has stopped the store, with its remedy. Only a new process may retry.
-    pub fn failure(&self) -> Option<String> {
+    pub fn failure(&self) -> Option<Failure> {
         self.failure.borrow().clone()
     }
 
@@ -109,7 +109,7 @@ impl Store {
     }
 
     /// Subscribes to the error that stops the store.
-    pub fn failures(&self) -> watch::Receiver<Option<String>> {
+    pub fn failures(&self) -> watch::Receiver<Option<Failure>> {
         self.failure.clone()
     }
 

@@ -70,3 +70,6 @@ pub(crate) const DORMANT_FORMAT: u16 = 12;
 /// Private sessions with shared names, strict pins, the permission to manage a model server, revocations that abort calls,
 /// forgotten models, and the per-user limit for the sessions of a returning worker.
 pub(crate) const SAFE_DEFAULTS_FORMAT: u16 = 13;
+
+/// The rejection of a removed node has a variant of its own.
+pub(crate) const REMOVAL_REPLY_FORMAT: u16 = 14;

@@ -232,6 +232,7 @@ fn lost(node: NodeId, cause: &str, unsent: bool) -> Unreachable {
         node,
         cause: cause.into(),
         unsent,
+        rejection: None,
     }
 }
 

@@ -124,27 +124,9 @@ fn policy(table: &mut Table<'_>) -> Option<VersionSpec> {
         );
         return None;
     }
-    let status = match from_message(asked) {
-        Ok(settings) => return Some(settings),
-        Err(status) => status,
-    };
-    // These errors begin with the name of their field.
-    let fields = [
-        "api",
-        "affinity",
-        "models",
-        "pin",
-        "placement",
-        "retry",
-        "session_header",
-        "session_key",
-        "window",
-    ];
-    let key = fields
-        .into_iter()
-        .find(|key| status.message().starts_with(key));
-    table.fail(key.unwrap_or_default(), status.message());
-    None
+    from_message(asked)
+        .inspect_err(|error| table.fail(error.key, &error.text))
+        .ok()
 }
 
 /// Takes the settings whose defaults have changed from an existing version, unless the file has them.

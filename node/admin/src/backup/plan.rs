@@ -425,7 +425,10 @@ impl Planner {
                 };
                 format!("{text}: {instead}")
             }
-            Reply::NotFound(text) | Reply::Invalid(text) | Reply::Refused(text) => text,
+            Reply::NotFound(text)
+            | Reply::Invalid(text)
+            | Reply::Refused(text)
+            | Reply::Removed(text) => text,
             reply @ (Reply::Stale | Reply::Admitted { .. }) => reply.to_string(),
         };
         self.absent.insert(id);

@@ -430,10 +430,7 @@ pub(super) async fn serves_calls(node: &Node, saved: &Saved, key: &str) -> Resul
             Err(error) => Err(error),
         };
         Ok(match outcome {
-            Err(demo::call::Error::Status { status, .. })
-                if status.code() == Code::NotFound
-                    && status.message().starts_with("no existing session found") =>
-            {
+            Err(demo::call::Error::Status { status, .. }) if status.code() == Code::NotFound => {
                 Check::Done
             }
             Err(error) => Check::Missing(error.to_string()),

@@ -18,6 +18,8 @@ pub(crate) struct WorkerStatus {
     pub(crate) is_used: bool,
     /// The drain keeps sessions without a connection for a successor.
     pub(crate) keeps_sessions: bool,
+    /// The sidecar has drained, and exits.
+    pub(crate) is_leaving: bool,
     /// The sidecar exits after such a drain. Nodes get that report instead of `dead`.
     pub(crate) stopped: bool,
     /// Why the worker is dead, if it is.

@@ -9,9 +9,10 @@ use crate::timeouts;
 use crate::transport::ConnectOptions;
 use pontoon_net::clock;
 use pontoon_net::grpc;
-use pontoon_proto::connect::NO_REGION;
 use pontoon_proto::connect::printable;
 use pontoon_proto::id::{RequestId, WorkerId};
+use pontoon_proto::sentences;
+use pontoon_proto::worker::refused::Detail;
 use pontoon_proto::worker::refused::Reason;
 use pontoon_proto::worker::sidecar_message::Message;
 use pontoon_proto::worker::worker_client::WorkerClient;
@@ -274,7 +275,7 @@ impl<K: StreamEvents> Stream<'_, K> {
                 return Err(match WorkerId::from_slice(&refused.predecessor) {
                     Some(id) if reason == Reason::TakeOver => StreamEnd::Redirected(id),
                     _ if refused.standby => StreamEnd::Standby,
-                    _ if refused.text.starts_with(NO_REGION) => {
+                    _ if sentences::detail(&refused) == Detail::RegionUnknown => {
                         StreamEnd::Rejected(Reason::Unavailable, printable(&refused.text))
                     }
                     _ => StreamEnd::Rejected(reason, printable(&refused.text)),
@@ -455,7 +456,10 @@ impl<K: StreamEvents> Stream<'_, K> {
             let report = if now.stopped {
                 Message::Stopping(Stopping {})
             } else {
-                Message::WorkerDead(WorkerDead { cause })
+                Message::WorkerDead(WorkerDead {
+                    cause,
+                    is_stop: Some(now.is_leaving),
+                })
             };
             if self.send(report) {
                 self.reported.dead.clone_from(&now.dead);

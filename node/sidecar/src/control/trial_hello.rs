@@ -36,7 +36,7 @@ pub(crate) async fn report_foreign_listener(settings: Arc<Settings>, listener: S
     }
 }
 
-/// Returns the node's rejection, which is [`pontoon_proto::connect::MALFORMED_SESSION`] if everything else in the hello is valid.
+/// Returns the node's rejection, whose detail is `CheckPassed` if everything else in the hello is valid.
 /// `foreign_listener` is as in [`Hello`].
 pub(crate) async fn send(
     settings: &Settings,

@@ -82,6 +82,12 @@ pub(crate) struct ConnectError {
     kind: io::ErrorKind,
 }
 
+impl ConnectError {
+    pub(crate) fn has_timed_out(&self) -> bool {
+        self.kind == io::ErrorKind::TimedOut
+    }
+}
+
 impl From<ConnectError> for io::Error {
     fn from(error: ConnectError) -> Self {
         io::Error::new(error.kind, error)

@@ -3,7 +3,7 @@
 //! HTTP proxies forward control streams, which are gRPC, but reject CONNECT. A sidecar therefore attaches only through addresses
 //! that have passed a probe.
 
-use super::{ConnectError, ConnectOptions, Framing, Step, TIMED_OUT, Transport};
+use super::{ConnectError, ConnectOptions, Framing, Step, Transport};
 use pontoon_net::clock;
 use pontoon_net::tls::Stream;
 use pontoon_proto::connect::{PROBED, printable};
@@ -67,7 +67,7 @@ impl Transport {
         let before = self.probed.lock().get(address).copied();
         let framing = match Box::pin(self.probe(address, options)).await {
             Ok(probed) => probed.framing,
-            Err(error) if error.step == Step::Tls && error.cause == TIMED_OUT => {
+            Err(error) if error.step == Step::Tls && error.has_timed_out() => {
                 return Err("the TLS handshake timed out; `pontoon sidecar --check` tests whether the MTU is the cause".to_owned());
             }
             Err(error) if error.step <= Step::Tls => return Err(error.cause),

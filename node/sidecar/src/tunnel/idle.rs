@@ -81,11 +81,10 @@ async fn serve(incarnation: Arc<WorkerIncarnation>, mut idle: NodeLink) {
             None => return reject(idle, "the lease has expired").await,
         },
         None => match incarnation.admit(order.id, &open) {
-            Ok(Some(admitted)) => {
-                incarnation
-                    .run_tunnel(admitted, &order, join(&incarnation, &order, idle).boxed())
-                    .await
-            }
+            Ok(Some(admitted)) => incarnation
+                .run_tunnel(admitted, &order, join(&incarnation, &order, idle).boxed())
+                .await
+                .map_err(|error| error.to_string()),
             Ok(None) => return reject(idle, "the secret is in use").await,
             Err(cause) => return reject(idle, cause).await,
         },

@@ -13,11 +13,16 @@ use pontoon_proto::worker::sidecar_message::Message;
 use pontoon_proto::worker::{DialFailed, OpenTunnel};
 use std::sync::Arc;
 
-/// The error for a session whose slot is still in use by its predecessor.
-const BUSY: &str = "a call of the slot's previous session is still in flight";
-
-/// The error for a session that the worker has no capacity for yet.
-const RELEASING: &str = "--on-end has not finished for an earlier session";
+/// The reason why a session's tunnel was not opened.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OpenError {
+    #[error("a call of the slot's previous session is still in flight")]
+    Busy,
+    #[error("--on-end has not finished for an earlier session")]
+    Releasing,
+    #[error("{0}")]
+    Failed(String),
+}
 
 impl WorkerIncarnation {
     fn try_open(self: &Arc<Self>, open: &OpenTunnel, reply: &Reply) -> Result<(), &'static str> {
@@ -44,8 +49,9 @@ impl WorkerIncarnation {
         let index = open.binding_index;
         tasks::spawn(tasks::Kind::Worker, "sidecar-tunnel", async move {
             let up = Box::pin(dial::dial(&incarnation, &order));
-            if let Err(cause) = incarnation.run_tunnel(admitted, &order, up).await {
-                let releasing = cause == RELEASING;
+            if let Err(error) = incarnation.run_tunnel(admitted, &order, up).await {
+                let releasing = matches!(error, OpenError::Releasing);
+                let cause = error.to_string();
                 if !releasing {
                     incarnation.counters.dials_failed.add();
                     tracing::warn!(session = %order.id, cause, "cannot open a tunnel");
@@ -53,7 +59,7 @@ impl WorkerIncarnation {
                 let failed = DialFailed {
                     request_id: order.id.to_bytes().to_vec().into(),
                     binding_index: index,
-                    busy: releasing || cause == BUSY,
+                    busy: !matches!(error, OpenError::Failed(_)),
                     releasing,
                     cause,
                     ticket: order.ticket,
@@ -133,7 +139,7 @@ impl WorkerIncarnation {
         order: &TunnelRequest,
         // Boxed, so that its memory is free once the tunnel is up.
         up: BoxFuture<'_, Result<Dialed<'_>, String>>,
-    ) -> Result<(), String> {
+    ) -> Result<(), OpenError> {
         let Admitted {
             ticket,
             token,
@@ -146,12 +152,13 @@ impl WorkerIncarnation {
             drop(token);
         };
         let up = match &handover {
-            Some(handover) if !handover.over().await => Err(BUSY.to_owned()),
-            _ if !self.await_capacity(order.id).await => Err(RELEASING.to_owned()),
+            Some(handover) if !handover.over().await => Err(OpenError::Busy),
+            _ if !self.await_capacity(order.id).await => Err(OpenError::Releasing),
             _ => abort
                 .run_until_cancelled(up)
                 .await
-                .unwrap_or_else(|| Err("the session has ended".to_owned())),
+                .unwrap_or_else(|| Err("the session has ended".to_owned()))
+                .map_err(OpenError::Failed),
         };
         match up {
             Ok(up) => {

@@ -1,5 +1,6 @@
 //! Reports the exit of a worker's first process, with its last lines, to the `pontoon sidecar --install` that waits for it (K-OPS-3).
 
+use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, PipeWriter, Read as _, Write as _};
 use std::path::Path;
@@ -18,6 +19,27 @@ const TAIL_LINES: usize = 15;
 /// How long the output may take to end after the worker's exit.
 const OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The content of the report, with its text for the user.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Failure {
+    /// The worker's command has not run.
+    PortTaken(String),
+    Exited(String),
+}
+
+impl Failure {
+    /// The first complete one in a report.
+    #[cfg(unix)]
+    pub(crate) fn read(report: &Path) -> Option<Self> {
+        let bytes = std::fs::read(report).ok()?;
+        Self::deserialize(&mut serde_json::Deserializer::from_slice(&bytes)).ok()
+    }
+
+    fn write(&self, mut report: File) {
+        let _or_over = report.write_all(serde_json::json!(self).to_string().as_bytes());
+    }
+}
+
 /// The report; `None` if no installation waits.
 fn open_report() -> Option<File> {
     let path = Path::new(&std::env::var_os(SERVICE_VARIABLE)?).join(REPORT);
@@ -25,11 +47,11 @@ fn open_report() -> Option<File> {
 }
 
 /// Fails the installation that waits, if there is one.
-pub(crate) fn report(text: &str) {
+pub(crate) fn report_taken_port(text: &str) {
     let is_empty = |report: &File| report.metadata().is_ok_and(|file| file.len() == 0);
-    let _or_over = open_report()
-        .filter(is_empty)
-        .map(|mut report| report.write_all(text.as_bytes()));
+    if let Some(report) = open_report().filter(is_empty) {
+        Failure::PortTaken(text.to_owned()).write(report);
+    }
 }
 
 pub(super) struct FirstStart {
@@ -61,13 +83,11 @@ impl FirstStart {
         Some((Self { report, tail }, writer))
     }
 
-    pub(super) fn report_exit(mut self, how: &str) {
+    pub(super) fn report_exit(self, how: &str) {
         let tail = self.tail.recv_timeout(OUTPUT_TIMEOUT).unwrap_or_default();
         let tail = String::from_utf8_lossy(&tail);
         let lines = Vec::from_iter(tail.lines());
         let last = lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n  ");
-        let _or_over = self
-            .report
-            .write_all(format!("{how}. Its last lines:\n  {last}").as_bytes());
+        Failure::Exited(format!("{how}. Its last lines:\n  {last}")).write(self.report);
     }
 }

@@ -18,7 +18,7 @@ pub(super) const SILENCE: Duration = Duration::from_secs(1);
 /// The same for a server that has been alive, and may have calls. A forwarder closes within one round trip.
 pub(super) const SHORT_SILENCE: Duration = Duration::from_millis(100);
 
-pub(crate) const NO_SERVER: &str = "the port accepts connections and closes them, as a forwarder such as Docker's does while no \
+pub(super) const NO_SERVER: &str = "the port accepts connections and closes them, as a forwarder such as Docker's does while no \
                                     server listens behind it";
 
 #[derive(Debug, thiserror::Error)]

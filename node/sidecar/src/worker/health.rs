@@ -257,6 +257,11 @@ impl Probe {
         &self.found
     }
 
+    /// Whether the last check has found a port without a server behind it.
+    pub(crate) fn has_no_server(&self) -> bool {
+        self.has_no_server
+    }
+
     /// Waits until the open connection closes, a process of the worker exits, or the detection is doubted.
     pub(crate) async fn closed(&mut self) {
         let closed = async {

@@ -11,9 +11,6 @@ use pontoon_net::{clock, platform};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// The start of the errors of this module.
-pub(crate) const TAKEN: &str = "the port";
-
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -33,7 +30,7 @@ pub(crate) async fn wait_until_free(settings: &Settings) -> Result<(), Stop> {
             return Err(Stop { code: 69, text });
         }
         if log.is_new("port", &text) {
-            first_start::report(&text);
+            first_start::report_taken_port(&text);
             tracing::warn!("{text}; waiting");
         }
         sleep(CHECK_INTERVAL).await;
@@ -102,7 +99,7 @@ fn other_user(port: &Target) -> Option<u32> {
 
 fn taken(port: &Target, by: &str) -> String {
     format!(
-        "{TAKEN} {port} is taken by {by}: stop that, or give the command and --worker another port"
+        "the port {port} is taken by {by}: stop that, or give the command and --worker another port"
     )
 }
 

@@ -20,7 +20,7 @@ use pontoon_net::tasks;
 use pontoon_proto::connect;
 use pontoon_proto::grpc::Replies;
 use pontoon_proto::id::{RequestId, WorkerId};
-use pontoon_proto::worker::refused::Reason;
+use pontoon_proto::worker::refused::{Detail, Reason};
 use pontoon_proto::worker::sidecar_message::Message;
 use pontoon_proto::worker::worker_server::Worker;
 use pontoon_proto::worker::{
@@ -68,7 +68,7 @@ async fn run(
         attached = attach(&port, &mut request, &sender, replaced.clone()) => attached,
     };
     let checked = match &attached {
-        Err(Rejection { text, .. }) if text == connect::MALFORMED_SESSION => {
+        Err(rejection) if rejection.detail == Detail::CheckPassed => {
             grant(&*port.directories, request.metadata()).await.ok()
         }
         _ => None,
@@ -92,6 +92,7 @@ async fn run(
     };
     if let Some(Rejection {
         reason,
+        detail,
         text,
         is_standby: standby,
     }) = rejection
@@ -104,6 +105,7 @@ async fn run(
             stateless,
             needs_model_list,
             reason: reason.into(),
+            detail: detail.into(),
             standby,
             text,
             ..Refused::default()

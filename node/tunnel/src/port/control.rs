@@ -130,6 +130,8 @@ pub(super) struct Control<'a> {
     pub(super) end: Option<StreamEnd>,
     /// The cause of the worker's death, if the sidecar has reported it.
     death: String,
+    /// That death is a stop of the sidecar.
+    was_stopped: bool,
     /// The drain reasons as the sidecar wants them.
     drains: BTreeMap<DrainReason, bool>,
     /// With `--recycle`, the process has got its session, and the sidecar is not stopping.
@@ -209,6 +211,7 @@ impl<'a> Control<'a> {
             updated: None,
             end: None,
             death: String::new(),
+            was_stopped: false,
             is_used: false,
             may_be_unspent: false,
             proposed: None,
@@ -524,6 +527,7 @@ impl<'a> Control<'a> {
                     propose::until_applied(&self.port.directories, self.hello.region, command);
                 }
                 self.death = cause;
+                self.was_stopped = pontoon_proto::sentences::is_stop(&dead);
                 return Some(StreamEnd::WorkerDead);
             }
             Message::Holding(holding) => {

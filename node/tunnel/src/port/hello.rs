@@ -9,9 +9,10 @@ use crate::tunnel::WorkerRef;
 use pontoon_health::floor;
 use pontoon_health::floor::{MIN_SIDECAR, UPGRADE_SIDECAR};
 use pontoon_proto::connect::ROUND_TRIP_MAX;
-use pontoon_proto::connect::{MALFORMED_SESSION, NO_REGION, SPARES_MAX, printable};
+use pontoon_proto::connect::{SPARES_MAX, printable};
 use pontoon_proto::id::{RegionId, RequestId, VersionId, WorkerId};
-use pontoon_proto::worker::refused::Reason;
+use pontoon_proto::sentences::{MALFORMED_SESSION, NO_REGION};
+use pontoon_proto::worker::refused::{Detail, Reason};
 use pontoon_proto::worker::{Hello, Succession};
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{AttachRefusal, ProcessId, Recycling, Reply, SidecarHost};
@@ -29,6 +30,7 @@ const NAME_MAX: usize = 128;
 #[derive(Clone, Debug)]
 pub(super) struct Rejection {
     pub(super) reason: Reason,
+    pub(super) detail: Detail,
     /// The message for its operator.
     pub(super) text: String,
     /// It must wait until another sidecar of its worker has exited.
@@ -39,6 +41,7 @@ impl Rejection {
     pub(super) fn new(reason: Reason, text: String) -> Self {
         Self {
             reason,
+            detail: Detail::Unspecified,
             text,
             is_standby: false,
         }
@@ -234,9 +237,13 @@ pub(super) async fn accept_hello(
         Ok(Some(region)) => region,
         Ok(None) => {
             let name = printable(&hello.region);
-            return Err(malformed(&format!(
+            let text = format!(
                 "{NO_REGION} {name:?}: set --region to one that `pontoon region list` shows"
-            )));
+            );
+            return Err(Rejection {
+                detail: Detail::RegionUnknown,
+                ..malformed(&text)
+            });
         }
         Err(NoResponse) => return Err(unavailable("the catalog did not respond")),
     };
@@ -257,11 +264,13 @@ pub(super) async fn accept_hello(
     if !hello.incarnation.is_empty() && incarnation.is_none_or(|own| own != hello.incarnation[..]) {
         return Err(other_incarnation(directories, node, region, &hello.incarnation).await);
     }
-    // This must be the last validation: see `MALFORMED_SESSION`.
+    // This must be the last validation: see `Detail::CheckPassed`.
     let mut held = BTreeMap::new();
     for session in &hello.held {
-        let id = RequestId::from_slice(&session.request_id)
-            .ok_or_else(|| malformed(MALFORMED_SESSION))?;
+        let id = RequestId::from_slice(&session.request_id).ok_or_else(|| Rejection {
+            detail: Detail::CheckPassed,
+            ..malformed(MALFORMED_SESSION)
+        })?;
         held.insert(id, (session.generation, session.binding_index));
     }
     let slots_max = match hello.slots {

@@ -91,7 +91,7 @@ async fn h_33_damage_found_at_runtime_is_reported_at_the_next_start() {
     let (store, log) = five(&platter).await;
     platter.spoil();
     assert!(append(&log, vec![record(5, 10)]).await.is_err());
-    assert!(store.failure().unwrap().contains("a page is damaged"));
+    assert!(store.failure().unwrap().text.contains("a page is damaged"));
     let next = over(&platter);
     assert!(matches!(
         next.log(GROUP).await,

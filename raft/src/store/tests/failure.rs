@@ -18,7 +18,7 @@ async fn a_failed_sync_acknowledges_nothing_ever_after() {
     assert!(log.read(0, 1, 1).await.is_err());
     assert!(store.wipe(GROUP).await.is_err());
     let why = failures.wait_for(Option::is_some).await.unwrap().clone();
-    assert!(why.unwrap().contains("check its disk"));
+    assert!(why.unwrap().text.contains("check its disk"));
     assert_eq!(found(&platter).await.unwrap().count, 1);
 }
 
@@ -33,7 +33,10 @@ async fn full_disk_stops_the_store_and_names_the_remedy() {
         acknowledged += 1;
     }
     let why = store.failure().unwrap();
-    assert!(why.contains("free up disk space"), "{why}");
+    assert!(
+        why.is_full && why.text.contains("free up disk space"),
+        "{why}"
+    );
     assert!(acknowledged > 10);
     platter.limit(None);
     assert_eq!(found(&platter).await.unwrap().count, acknowledged);

@@ -112,7 +112,10 @@ async fn fill(folder: &Path) -> u64 {
         acknowledged += 1;
     }
     let why = store.failure().unwrap();
-    assert!(why.contains("free up disk space"), "{why}");
+    assert!(
+        why.is_full && why.text.contains("free up disk space"),
+        "{why}"
+    );
     eprintln!("{acknowledged} acknowledged, then: {why}");
     store.close().await;
     acknowledged

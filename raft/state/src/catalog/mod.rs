@@ -56,7 +56,6 @@ pub use key_spec::{KeyHash, KeySpec};
 pub use limit::LIMITS_MAX;
 pub use models::{Claim, Model, ModelList, Models, base_name, is_model_name, list_has};
 pub use name_region::NameRegion;
-pub use node::{FORMAT_TOO_OLD, NODE_REMOVED};
 pub use public::public_hash;
 pub use resource::Resource;
 pub use settings::Settings;

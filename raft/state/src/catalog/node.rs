@@ -6,13 +6,8 @@ use super::{Catalog, Outcome, valid};
 use crate::format::LIVES_FORMAT;
 use crate::member::boot_before;
 use pontoon_proto::id::{NodeBoot, NodeId, RegionId};
+use pontoon_proto::sentences::{FORMAT_TOO_OLD, NODE_REMOVED};
 use std::sync::Arc;
-
-/// The beginning of the rejection of a node whose newest format is too old. A reply has only its text, which a node looks for.
-pub const FORMAT_TOO_OLD: &str = "this build supports entry formats up to";
-
-/// The same for a part of the rejection of a node that was removed.
-pub const NODE_REMOVED: &str = "was removed from the cluster";
 
 impl Catalog {
     /// Assigns a number and a data epoch to a node with an empty data directory. A retry with the same data directory gets the same
@@ -116,11 +111,17 @@ impl Catalog {
         node.status = NodeStatus::Member;
         if let Some(known) = self.node(id) {
             if known.status == NodeStatus::Removed {
-                return Err(Reply::Refused(format!(
+                let text = format!(
                     "node {} {NODE_REMOVED}: to use this machine again, give it an \
                      empty data directory",
                     known.name
-                )));
+                );
+                // The node itself decodes the reply, so its own format counts.
+                return Err(if node.format >= crate::format::REMOVAL_REPLY_FORMAT {
+                    Reply::Removed(text)
+                } else {
+                    Reply::Refused(text)
+                });
             }
             // Accept a data epoch that the catalog had assigned, but lost in a recovery.
             let forgotten = known.data_epoch < node.data_epoch

@@ -26,6 +26,8 @@ pub enum Reply {
     },
     /// The command is not allowed in the current state. The message has the reason and the remedy.
     Refused(String),
+    /// `PutNode` names a node that was removed. The message has the remedy.
+    Removed(String),
 }
 
 impl fmt::Display for Reply {
@@ -37,7 +39,8 @@ impl fmt::Display for Reply {
             Reply::Conflict(text)
             | Reply::NotFound(text)
             | Reply::Invalid(text)
-            | Reply::Refused(text) => f.write_str(text),
+            | Reply::Refused(text)
+            | Reply::Removed(text) => f.write_str(text),
         }
     }
 }

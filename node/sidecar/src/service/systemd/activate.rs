@@ -2,8 +2,7 @@
 
 use super::user::User;
 use super::{Plan, Service, Stop, failed, run, say};
-use crate::worker::first_start::REPORT;
-use crate::worker::port;
+use crate::worker::first_start::{Failure, REPORT};
 use pontoon_net::host::atomic_file;
 use std::fs;
 use std::net::{TcpStream, ToSocketAddrs as _};
@@ -120,18 +119,18 @@ impl Service {
         for poll in 1..=POLLS_MAX {
             std::thread::sleep(POLL_INTERVAL);
             let is_active = self.systemctl("is-active").is_ok();
-            let lines = String::from_utf8_lossy(&fs::read(report).unwrap_or_default())
-                .replace(|c: char| c.is_control() && c != '\n', " ");
-            if lines.starts_with(port::TAKEN) {
-                return failure(lines);
-            }
-            if !lines.is_empty() {
-                return failure(format!(
-                    "{lines}\nIt ran as {} in {}: {}.",
-                    user.name,
-                    plan.directory.display(),
-                    user.advice()
-                ));
+            match Failure::read(report) {
+                Some(Failure::PortTaken(text)) => return failure(text),
+                Some(Failure::Exited(text)) => {
+                    return failure(format!(
+                        "{}\nIt ran as {} in {}: {}.",
+                        text.replace(|c: char| c.is_control() && c != '\n', " "),
+                        user.name,
+                        plan.directory.display(),
+                        user.advice()
+                    ));
+                }
+                None => {}
             }
             if !is_active {
                 return failure(format!(

@@ -2,7 +2,6 @@
 
 use super::{Control, StreamEnd};
 use pontoon_health::Machine;
-use pontoon_proto::connect::STOPPING_CAUSE;
 use pontoon_raft::directory::command::DrainReason;
 
 impl Control<'_> {
@@ -13,7 +12,7 @@ impl Control<'_> {
             StreamEnd::NodeStopping | StreamEnd::Replaced => return,
             StreamEnd::SidecarStopped | StreamEnd::KeyInvalid | StreamEnd::Rejected => None,
             _ if self.is_draining() => None,
-            StreamEnd::WorkerDead if self.is_used || self.death == STOPPING_CAUSE => None,
+            StreamEnd::WorkerDead if self.is_used || self.was_stopped => None,
             StreamEnd::WorkerDead => Some(self.death.as_str()),
             StreamEnd::Unresponsive => Some("its sidecar has stopped responding"),
             StreamEnd::SidecarClosed | StreamEnd::Broken | StreamEnd::SecondHello => {

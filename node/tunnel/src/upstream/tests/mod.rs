@@ -433,6 +433,7 @@ impl Others {
             node,
             cause: "gone".to_owned(),
             unsent: true,
+            rejection: None,
         })
     }
 }
