@@ -6,15 +6,17 @@
 mod call;
 mod listen;
 mod proxies;
+mod registry;
 mod reload;
 mod telemetry;
 
 pub use call::{
     Absences, BufferBudget, CatalogReplica, Context, CookiePolicy, InFlight, Installer, Limits,
-    LookupCache, Registry,
+    LookupCache, ReloadSteps,
 };
 pub use listen::{Listener, serve};
 pub use proxies::{Proxies, Range};
+pub use registry::Registry;
 pub use reload::{Active, Adoption, Load, Retirement};
 pub use telemetry::close::CloseReason;
 pub use telemetry::counters::Counters;

@@ -14,8 +14,7 @@ use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::socket::{self, TcpListener};
 use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_proxy::Active;
-use pontoon_proxy::{Context, Listener, Proxies};
-use pontoon_scheduler::Sessions;
+use pontoon_proxy::{Listener, Proxies};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -79,6 +78,7 @@ pub(super) fn serve_backlog(parts: &Parts, active: &Active, unused: &[String]) {
         listeners.collect(),
         active.cores.clone(),
         active.cx.clone(),
+        active.registry.clone(),
         active.draining.clone(),
     );
     active.cores.spawn_acceptor("old client listeners", serving);
@@ -109,7 +109,7 @@ impl ClientPorts {
     /// separate connection limit from later ones.
     pub(super) async fn serve(
         mut self,
-        cx: Arc<Context<Sessions>>,
+        active: Active,
         mut draining: Draining,
         listening: Arc<AtomicBool>,
     ) {
@@ -123,7 +123,8 @@ impl ClientPorts {
             let serving = pontoon_proxy::serve(
                 doors.collect(),
                 self.cores.clone(),
-                cx.clone(),
+                active.cx.clone(),
+                active.registry.clone(),
                 draining.clone(),
             );
             self.cores.spawn_acceptor("client listeners", serving);

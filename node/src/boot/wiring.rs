@@ -24,7 +24,7 @@ use pontoon_net::tasks::{self, Kind};
 use pontoon_net::tls::accept::{ClientAuth, Incoming, Port};
 use pontoon_peer::Peers;
 use pontoon_proto::cluster::shown;
-use pontoon_proxy::{Active, Counters, Limits, LogLimiter, Registry};
+use pontoon_proxy::{Active, Counters, Limits, LogLimiter, Registry, ReloadSteps};
 use pontoon_scheduler::{Balancer, Limiter, Sessions};
 use pontoon_tunnel::{Identity, Metrics, Upstream, WorkerPort};
 
@@ -181,6 +181,11 @@ impl Parts {
         let draining = self.drain.stages().listener();
         let active = Active {
             cx: Arc::new(self.context(inheritance.as_deref())),
+            registry: Registry::new(
+                inheritance
+                    .as_ref()
+                    .map_or(1, |one| one.snapshot.next_connection),
+            ),
             balancer: self.balancer.clone(),
             cores: cores.clone(),
             draining: draining.clone(),
@@ -361,7 +366,7 @@ impl Parts {
         let listening = self.listening.clone();
         self.spawn_when_active(
             "client port",
-            clients.serve(active.cx.clone(), draining, listening),
+            clients.serve(active.clone(), draining, listening),
         );
         Ok(Servers {
             active,
@@ -371,11 +376,8 @@ impl Parts {
     }
 
     fn context(&self, inheritance: Option<&Inheritance>) -> pontoon_proxy::Context<Sessions> {
-        let registry = inheritance.map_or_else(Registry::first, |inherited| {
-            Registry::successor(inherited.snapshot.next_connection)
-        });
         pontoon_proxy::Context {
-            registry,
+            reload: inheritance.map_or_else(ReloadSteps::first, |_| ReloadSteps::successor()),
             catalog: Arc::new(self.replicas.clone()),
             tls: self.peers.tls().cloned(),
             tokens: Tokens::new(self.config.clear_text),

@@ -90,6 +90,51 @@ fn uses<'a>(files: &'a BTreeMap<Module<'a>, String>) -> BTreeSet<(Module<'a>, Mo
     uses
 }
 
+/// Each file with a child that it depends on: it names the child other than in a re-export, or the child adds methods to one of its types.
+fn children<'a>(files: &'a BTreeMap<Module<'a>, String>) -> BTreeSet<(Module<'a>, Module<'a>)> {
+    let edge = |(child, code): (&Module<'a>, &String)| {
+        let (name, parent) = child.split_last()?;
+        let parent_code = files.get(parent)?;
+        let is_named = parent_code
+            .match_indices(&format!("{name}::"))
+            .map(|(at, _)| &parent_code[..at])
+            .any(|before| before.ends_with([' ', '(', '<', '&']) && !before.ends_with("pub use "));
+        let defines = |name: &str| {
+            let words = parent_code.split(|c: char| !c.is_alphanumeric());
+            words
+                .clone()
+                .zip(words.skip(1))
+                .any(|(kind, defined)| ["struct", "enum"].contains(&kind) && defined == name)
+        };
+        let extends = code.lines().filter_map(inherent_impl).any(defines);
+        (is_named || extends).then(|| (parent.to_vec(), child.clone()))
+    };
+    files.iter().filter_map(edge).collect()
+}
+
+/// The type of a line that begins an `impl` block without a trait.
+fn inherent_impl(line: &str) -> Option<&str> {
+    let head = line.strip_prefix("impl")?.strip_suffix(" {")?;
+    let (_, name) = head.rsplit_once("> ").or_else(|| head.split_once(' '))?;
+    name.split('<').next().filter(|_| !head.contains(" for "))
+}
+
+/// The graph of a package. `unit` gives the part of a file's path that counts as one module. A module may use its ancestors.
+fn graph<'a>(
+    files: &'a BTreeMap<Module<'a>, String>,
+    unit: impl Fn(Module<'a>) -> Module<'a>,
+) -> Graph {
+    let mut graph = Graph::new();
+    for (user, used) in uses(files).into_iter().chain(children(files)) {
+        let [user, used] = [user, used].map(&unit);
+        if !user.starts_with(&used) {
+            let uses = graph.entry(user.join("::")).or_default();
+            uses.insert(used.join("::"));
+        }
+    }
+    graph
+}
+
 /// Splits a `use` group into its top-level items.
 fn top_level(group: &str) -> Vec<&str> {
     let mut depth = 0;
@@ -126,25 +171,14 @@ fn cycles(mut graph: Graph) -> Graph {
     }
 }
 
-/// Reports the cycles of each package. `unit` gives the part of a file's path that counts as one module. A module and its
-/// ancestors may use each other.
+/// Reports the cycles of each package. `unit` is as in [`graph`], and also gets the package.
 fn report_cycles(unit: impl for<'a> Fn(&str, Module<'a>) -> Module<'a>) {
     let sources = sources();
     let mut wrong = Vec::new();
     for package in PACKAGES {
         let files = files(package, &sources);
         assert!(files.len() > 2, "{package} has only {} files", files.len());
-        let mut graph = Graph::new();
-        for (user, used) in uses(&files) {
-            let [user, used] = [user, used].map(|module| unit(package, module));
-            if !user.starts_with(&used) && !used.starts_with(&user) {
-                graph
-                    .entry(user.join("::"))
-                    .or_default()
-                    .insert(used.join("::"));
-            }
-        }
-        let cycles = cycles(graph);
+        let cycles = cycles(graph(&files, |module| unit(package, module)));
         if !cycles.is_empty() {
             wrong.push(format!(
                 "{package}: these modules use each other: {cycles:?}"
@@ -180,12 +214,23 @@ fn cycle_through_a_nested_use_group_is_found() {
         (vec!["a", "c"], "fn f() { crate::a::b::g() }".to_owned()),
         (vec!["a", "d"], "use super::Parent;".to_owned()),
     ]);
-    let mut graph = Graph::new();
-    for (user, used) in uses(&files) {
-        graph
-            .entry(user.join("::"))
-            .or_default()
-            .insert(used.join("::"));
+    let found = cycles(graph(&files, |module| module));
+    assert_eq!(Vec::from_iter(found.keys()), ["a::b", "a::c"]);
+}
+
+#[test]
+fn cycle_through_a_child_of_a_file_is_found() {
+    for (parent, child, is_cycle) in [
+        ("pub struct A<M>;", "impl<M: Handle> A<M> {", true),
+        ("use b::B;", "", true),
+        ("pub use b::B;\npub struct A;", "impl Drop for A {", false),
+    ] {
+        let files = BTreeMap::from([
+            (vec!["a"], parent.to_owned()),
+            (vec!["a", "b"], format!("use crate::c::C;\n{child}")),
+            (vec!["c"], "use crate::a::A;".to_owned()),
+        ]);
+        let found = cycles(graph(&files, |module| module));
+        assert_eq!(!found.is_empty(), is_cycle, "{parent}");
     }
-    assert_eq!(Vec::from_iter(cycles(graph).keys()), ["a::b", "a::c"]);
 }

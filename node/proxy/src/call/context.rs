@@ -7,7 +7,7 @@ use super::in_flight::{InFlight, Phase};
 use super::limits::Limits;
 use super::models::cache::LookupCache;
 use super::origin::Origin;
-use super::registry::Registry;
+use super::reload_steps::ReloadSteps;
 use super::rewrite::forwarded;
 use super::rewrite::headers::CookiePolicy;
 use crate::proxies::Proxies;
@@ -43,8 +43,8 @@ pub struct Context<J: SessionService> {
     pub in_flight: Arc<InFlight>,
     /// What the limited users have spent.
     pub budgets: pontoon_health::Budgets,
-    /// The client connections.
-    pub registry: Registry<J::Handle>,
+    /// The steps of a reload that calls wait for.
+    pub reload: ReloadSteps,
     /// The periods whose connections should move to another region.
     pub absences: Arc<Absences>,
     /// Set with `clients.installer`.

@@ -28,7 +28,7 @@ pub(super) async fn run<J: SessionService>(
     let forward = async {
         tokio::select! {
             biased;
-            () = cx.registry.await_turn(arrival.at) => {}
+            () = cx.reload.await_turn(arrival.at) => {}
             () = exchange.client_leaves() => return Ok(true),
         }
         let is_upgrade = exchange.switches();

@@ -28,7 +28,7 @@ mod models;
 mod origin;
 mod pipeline;
 mod progress;
-mod registry;
+mod reload_steps;
 mod retry;
 pub(crate) mod rewrite;
 mod select;
@@ -49,7 +49,7 @@ pub use limits::Limits;
 pub use local::install::Installer;
 pub use models::cache::LookupCache;
 pub(crate) use origin::Origin;
-pub use registry::Registry;
+pub use reload_steps::ReloadSteps;
 pub use rewrite::headers::CookiePolicy;
 
 use crate::telemetry::access_log::AccessLog;

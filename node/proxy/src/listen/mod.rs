@@ -26,6 +26,7 @@ pub(crate) use throttle::Throttle;
 
 use crate::call::{Connection, Context};
 use crate::proxies::Proxies;
+use crate::registry::Registry;
 use crate::telemetry::close::CloseReason;
 use acceptor::{Accepted, Acceptor};
 use futures::FutureExt as _;
@@ -74,9 +75,10 @@ pub fn serve(
     listeners: Vec<Listener>,
     cores: Cores,
     cx: Arc<Context<Sessions>>,
+    registry: Arc<Registry<Sessions>>,
     draining: Draining,
 ) -> BoxFuture<'static, ()> {
-    serve_with(listeners, cores, cx, draining).boxed()
+    serve_with(listeners, cores, cx, registry, draining).boxed()
 }
 
 /// Like `serve`, but generic over the session service.
@@ -84,6 +86,7 @@ pub(crate) async fn serve_with<J: SessionService>(
     listeners: Vec<Listener>,
     cores: Cores,
     cx: Arc<Context<J>>,
+    registry: Arc<Registry<J>>,
     draining: Draining,
 ) {
     let max = cx.limits.connections_max;
@@ -93,6 +96,7 @@ pub(crate) async fn serve_with<J: SessionService>(
             listener,
             &cores,
             cx.clone(),
+            &registry,
             draining.clone(),
             permits.clone(),
         )
@@ -107,6 +111,7 @@ async fn accept<J: SessionService>(
     listener: Listener,
     cores: &Cores,
     cx: Arc<Context<J>>,
+    registry: &Arc<Registry<J>>,
     draining: Draining,
     permits: Arc<Semaphore>,
 ) {
@@ -136,8 +141,9 @@ async fn accept<J: SessionService>(
             cx.counters.closed(CloseReason::TooMany);
             return;
         };
-        let number = cx.registry.next_number.fetch_add(1, Ordering::Relaxed);
+        let number = registry.next_number.fetch_add(1, Ordering::Relaxed);
         let cx = cx.clone();
+        let registry = registry.clone();
         let draining = draining.clone();
         let acceptor = acceptor.clone();
         let gauge = cx.counters.connections.enter();
@@ -148,7 +154,7 @@ async fn accept<J: SessionService>(
             let mut span = traces::root("connection");
             let reason = connection(
                 &acceptor,
-                cx.clone(),
+                (cx.clone(), &registry),
                 number,
                 stream,
                 peer,
@@ -168,7 +174,7 @@ async fn accept<J: SessionService>(
         }
     };
     let mut leaving = draining.clone();
-    let mut paused = pin!(cx.registry.paused.cancelled());
+    let mut paused = pin!(cx.reload.paused.cancelled());
     loop {
         let accepted = tokio::select! {
             biased;
@@ -189,7 +195,7 @@ async fn accept<J: SessionService>(
 /// Serves one connection from its first byte to its end.
 async fn connection<J: SessionService>(
     acceptor: &Acceptor,
-    cx: Arc<Context<J>>,
+    (cx, registry): (Arc<Context<J>>, &Registry<J>),
     number: u64,
     stream: TcpStream,
     peer: SocketAddr,
@@ -216,10 +222,10 @@ async fn connection<J: SessionService>(
         protocol,
     } = accepted;
     let connection = Connection::new(number, origin, counted_as_new, cx.limits.handshake);
-    if !cx.registry.admits_clients.is_cancelled() {
-        Box::pin(cx.registry.admits_clients.cancelled()).await;
+    if !cx.reload.admits_clients.is_cancelled() {
+        Box::pin(cx.reload.admits_clients.cancelled()).await;
     }
-    let mut listed = Listed::new(Arc::clone(&cx), Arc::clone(&connection));
+    let mut listed = Listed::new(&cx, registry, Arc::clone(&connection));
     let reason = match protocol {
         Protocol::Http2 => {
             Box::pin(h2::serve(cx, connection.clone(), stream, draining.clone())).await
@@ -234,34 +240,37 @@ async fn connection<J: SessionService>(
 }
 
 /// A connection's entry in the registry. Dropping it removes the entry.
-struct Listed<J: SessionService> {
-    cx: Arc<Context<J>>,
+struct Listed<'a, J: SessionService> {
+    registry: &'a Registry<J>,
     connection: Arc<Connection<J::Handle>>,
     reason: CloseReason,
 }
 
-impl<J: SessionService> Listed<J> {
-    fn new(cx: Arc<Context<J>>, connection: Arc<Connection<J::Handle>>) -> Self {
-        let mut connections = cx.registry.connections.lock();
+impl<'a, J: SessionService> Listed<'a, J> {
+    fn new(
+        cx: &Context<J>,
+        registry: &'a Registry<J>,
+        connection: Arc<Connection<J::Handle>>,
+    ) -> Self {
+        let mut connections = registry.connections.lock();
         if let Some(reports) = &connections.reports {
-            reports.send(Report::Opened(connection.retire(&cx, reports, true)));
+            reports.send(Report::Opened(connection.retire(cx, reports, true)));
         }
         connections
             .own
             .insert(connection.number, Arc::clone(&connection));
         drop(connections);
         Self {
-            cx,
+            registry,
             connection,
             reason: CloseReason::Broken,
         }
     }
 }
 
-impl<J: SessionService> Drop for Listed<J> {
+impl<J: SessionService> Drop for Listed<'_, J> {
     fn drop(&mut self) {
-        self.cx
-            .registry
+        self.registry
             .connections
             .lock()
             .own

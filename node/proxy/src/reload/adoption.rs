@@ -36,7 +36,7 @@ pub struct Load {
 impl Active {
     /// The work on this process's own connections.
     pub fn load(&self) -> Load {
-        let own = BTreeSet::from_iter(self.cx.registry.connections.lock().own.keys().copied());
+        let own = BTreeSet::from_iter(self.registry.connections.lock().own.keys().copied());
         let (calls, users) = self
             .cx
             .in_flight

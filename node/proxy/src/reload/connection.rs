@@ -39,8 +39,9 @@ pub(super) fn adopt(
     orders: Outbox<pb::Order>,
 ) -> Option<Adopted> {
     let cx = Arc::clone(&active.cx);
+    let registry = Arc::clone(&active.registry);
     let connection = Connection::restore(snapshot, cx.counters.new_connections.enter())?;
-    cx.registry
+    registry
         .connections
         .lock()
         .adopted
@@ -79,7 +80,7 @@ pub(super) fn adopt(
         }
         // After this process's own retirement, it still forwards the connection's requests.
         if !cx.in_flight.has_reached(Phase::Retired) {
-            cx.registry
+            registry
                 .connections
                 .lock()
                 .adopted

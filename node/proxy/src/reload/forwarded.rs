@@ -18,15 +18,15 @@ use tokio::time::timeout;
 
 /// Serves `socket` until the retired process closes it.
 pub(super) fn serve(active: &Active, number: u64, socket: OwnedFd) {
-    let registry = &active.cx.registry;
+    let registry = &active.registry;
     let Some(connection) = registry.connections.lock().adopted.get(&number).cloned() else {
         return;
     };
-    let counted = registry.forwarders.enter();
+    let counted = active.cx.reload.forwarders.enter();
     let cores = active.cores.clone();
     let active = active.clone();
     cores.spawn("forwarded requests", async move {
-        active.cx.registry.admits_forwarded.cancelled().await;
+        active.cx.reload.admits_forwarded.cancelled().await;
         if let Ok(stream) = channel::stream(socket)
             && let Ok(mut h2) = http2::local_server().handshake(stream).await
         {

@@ -13,6 +13,7 @@ pub use adoption::{Adoption, Load};
 pub use retirement::Retirement;
 
 use crate::call::{self, Context};
+use crate::registry::Registry;
 use pontoon_net::cores::Cores;
 use pontoon_net::drain::Draining;
 use pontoon_scheduler::{Balancer, SessionService, Sessions};
@@ -27,6 +28,8 @@ type Connection = call::Connection<Handle>;
 pub struct Active {
     /// The state that all calls share.
     pub cx: Arc<Context<Sessions>>,
+    /// The client connections.
+    pub registry: Arc<Registry<Sessions>>,
     /// Counts the slots of carried calls.
     pub balancer: Balancer,
     /// The threads for forwarded requests, which must outlast this process's own retirement.

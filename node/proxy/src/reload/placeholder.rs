@@ -106,7 +106,7 @@ fn placeholder(
             .carry(version, worker, (user.tenant, user.owner))
     });
     // A call can outlast its connection.
-    let connection = cx
+    let connection = active
         .registry
         .connections
         .lock()

@@ -1,26 +1,25 @@
 //! The old process's steps in a reload, and its handling of the active process's orders afterwards.
 
-use crate::call::{Context, Phase};
+use super::Active;
+use crate::call::Phase;
 use pontoon_net::channel::Outbox;
 use pontoon_proto::reload::{self as pb, order::Order};
-use pontoon_scheduler::Sessions;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// A process that no longer gives calls to workers.
-pub struct Retirement(Arc<Context<Sessions>>);
+pub struct Retirement(Active);
 
 impl Retirement {
     /// Stops accepting clients. Every call that no worker has seen gives up its place, and waits for [`Self::commit`].
-    pub fn begin(cx: Arc<Context<Sessions>>) -> Self {
-        cx.in_flight.enter(Phase::Paused);
-        cx.registry.paused.cancel();
-        Self(cx)
+    pub fn begin(active: Active) -> Self {
+        active.cx.in_flight.enter(Phase::Paused);
+        active.cx.reload.paused.cancel();
+        Self(active)
     }
 
     /// Whether the groups may stop.
     pub fn is_settled(&self) -> bool {
-        self.0.in_flight.is_settled() && self.0.sessions.is_settled()
+        self.0.cx.in_flight.is_settled() && self.0.cx.sessions.is_settled()
     }
 
     /// Adds this process to a snapshot, with its connections and calls. From now on they send their changes to `reports`.
@@ -30,10 +29,10 @@ impl Retirement {
         reports: &Outbox<pb::Report>,
         snapshot: &mut pb::Snapshot,
     ) {
-        let cx = &self.0;
+        let cx = &self.0.cx;
         cx.in_flight.enter(Phase::Retired);
         process.calls = cx.in_flight.carry(reports);
-        let mut connections = cx.registry.connections.lock();
+        let mut connections = self.0.registry.connections.lock();
         connections.reports = Some(reports.clone());
         process.connections = connections
             .own
@@ -46,13 +45,13 @@ impl Retirement {
         }
         snapshot.processes.push(process);
         // Connections that wait at a port which the successor has not taken get their numbers later.
-        snapshot.next_connection = cx.registry.next_number.load(Ordering::Relaxed) + 100_000;
-        snapshot.waiting = cx.registry.waiting.lock().len() as u64;
+        snapshot.next_connection = self.0.registry.next_number.load(Ordering::Relaxed) + 100_000;
+        snapshot.waiting = cx.reload.waiting.lock().len() as u64;
     }
 
     /// Forwards the requests that have waited, and all later ones.
     pub fn commit(&self) {
-        self.0.registry.commit();
+        self.0.cx.reload.commit();
     }
 
     /// Carries out an order about a connection or a call.
@@ -64,7 +63,7 @@ impl Retirement {
                 .get(&status.connection)
                 .into_iter()
                 .for_each(|connection| connection.set_status(*status)),
-            Order::EndCall(call) => self.0.in_flight.end_carried(call),
+            Order::EndCall(call) => self.0.cx.in_flight.end_carried(call),
             Order::Reconnect(_) => {
                 let all = connections();
                 all.own
@@ -78,7 +77,7 @@ impl Retirement {
 
     /// Whether this process has no more work.
     pub fn is_idle(&self) -> bool {
-        let cx = &self.0;
-        cx.counters.connections.get() + cx.counters.calls.get() + cx.registry.forwarders.get() == 0
+        let cx = &self.0.cx;
+        cx.counters.connections.get() + cx.counters.calls.get() + cx.reload.forwarders.get() == 0
     }
 }

@@ -1,8 +1,7 @@
 //! Ends the sessions whose state was in a process that has exited (C-RSM-7e, C-RSM-7f).
 
 use super::{State, WORKER_LOST, WorkerIncarnation, process_record};
-use crate::worker::identity::owners::Layout;
-use crate::worker::identity::{Identity, Observation, Platform, Verdict, processes};
+use crate::worker::identity::{Identity, Layout, Observation, Platform, Verdict, processes};
 use pontoon_net::tasks;
 use pontoon_proto::id::RequestId;
 use std::sync::Arc;

@@ -11,8 +11,8 @@
 use super::check_result::CheckResult;
 use super::detected::Detected;
 use super::http::{self, HEALTH_PATH, HealthPath};
-use super::identity::owners::Owners;
 use super::identity::{Observation, Platform, Sockets, Verdict};
+use super::owners::Owners;
 use super::protocol::{self, Detection, Support};
 use super::target::{Connection, Target};
 use super::{forwarder, grpc_health};
@@ -437,9 +437,10 @@ impl Probe {
         self.was_alive = true;
         self.no_server_since = None;
         self.last_received.note();
-        self.owners.update(&self.found, sockets.as_ref()).await;
-        let identity = &mut self.found.identity;
-        *identity = identity.updated(Platform::current(), sockets, &self.owners);
+        self.owners.update(&self.found, sockets).await;
+        self.found.identity = self
+            .owners
+            .identity(&self.found.identity, Platform::current());
         WorkerState::Alive { serving }
     }
 

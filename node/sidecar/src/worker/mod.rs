@@ -22,6 +22,7 @@ pub(crate) mod http;
 pub(crate) mod identity;
 pub(crate) mod model_reads;
 pub(crate) mod models;
+mod owners;
 pub(crate) mod port;
 pub(crate) mod protocol;
 pub(crate) mod remote;

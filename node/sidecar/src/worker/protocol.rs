@@ -4,7 +4,7 @@
 
 use super::forwarder;
 use super::identity::processes;
-use super::target::Target;
+use super::target::{self, Target};
 use pontoon_proto::connect::PREFACE;
 use pontoon_proto::connect::WorkerProtocol;
 use std::io;
@@ -126,7 +126,7 @@ pub(super) async fn find_acceptor(
     // uWSGI accepts only a connection that has data, and a server may close one as soon as it has the whole request.
     connection.write_all(&PREFACE[..1]).await?;
     connection.flush().await?;
-    let socket = timeout(WITHIN, processes::accepted_socket(&connection)).await?;
+    let socket = timeout(WITHIN, processes::accepted_socket(target::tcp(&connection))).await?;
     let acceptor = socket.and_then(|one| processes::holder(one, processes::with_children(among)));
     let _or_closed = timeout(WITHIN, send_preface(connection, 1)).await;
     Ok(acceptor)

@@ -5,7 +5,7 @@
 
 use super::identity::{Sockets, processes};
 use crate::timeouts;
-use crate::worker::target::{Connection, Target};
+use crate::worker::target::{self, Connection, Target};
 use pontoon_net::clock;
 use pontoon_proto::connect::WorkerProtocol;
 use std::io;
@@ -38,7 +38,7 @@ pub(crate) async fn dial(
             Wanted::Any(_) => &|_| true,
             Wanted::One(is_wanted) => is_wanted,
         };
-        let accepted = processes::accepted_socket(&connection);
+        let accepted = processes::accepted_socket(target::tcp(&connection));
         let socket = clock::within(ACCEPT_TIMEOUT * attempt, accepted).await;
         let holder = |socket| processes::holder(socket, processes.iter().copied());
         if socket.flatten().and_then(holder).is_some_and(is_wanted) {
@@ -67,7 +67,6 @@ pub(crate) fn own_sockets(port: &Target, processes: &[u32]) -> Sockets {
 #[cfg(target_os = "linux")]
 mod tests {
     use super::*;
-    use crate::worker::target;
     use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
     use std::net::{Ipv4Addr, SocketAddr, TcpListener};
     use std::os::fd::OwnedFd;

@@ -14,7 +14,7 @@ pub(crate) const HIDDEN_ADVICE: &str = "run the sidecar as the server's user or 
 
 /// One line about the visible processes that share a port, if there are several. `keeps_sessions` is true if each session stays in one.
 pub(crate) fn describe(port: &Target, keeps_sessions: bool) -> Option<String> {
-    let count = processes::leaves(&processes::at_one_address(port)).len();
+    let count = processes::leaves(&processes::at_one_address(&port.sockets_by_address())).len();
     let consequence = if keeps_sessions {
         "and each session stays in one of them"
     } else {

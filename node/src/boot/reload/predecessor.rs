@@ -214,7 +214,7 @@ impl Predecessor {
             "reload: this process serves now"
         );
         // The old process forwards its waiting requests when it reads this.
-        let ((), _or_exited) = tokio::join!(biased; servers.active.cx.registry.admit(snapshot.waiting), self.report(Step::Ready(true)));
+        let ((), _or_exited) = tokio::join!(biased; servers.active.cx.reload.admit(snapshot.waiting), self.report(Step::Ready(true)));
         Ok(())
     }
 }

@@ -39,7 +39,7 @@ pub(in crate::boot) async fn release(
         "reload: handing over to a new process"
     );
     let (channel, far_end) = Channel::pair()?;
-    let retirement = Retirement::begin(servers.active.cx.clone());
+    let retirement = Retirement::begin(servers.active.clone());
     servers.operators.cancel();
     let began = clock::now();
     while !retirement.is_settled() && began.elapsed() < SETTLE_TIMEOUT

@@ -5,10 +5,10 @@
 //! sessions are bound to the worker from its commit on. A *provisional* stream gets its welcome first, because there is no quorum.
 
 use super::control::{Control, StreamEnd};
-use super::directories::{Directories, Grant, KeyRejection, is_bound};
+use super::directories::{Directories, Grant, KeyRejection};
 use super::hello::{
-    AcceptedHello, Rejection, accept_hello, changed, invalid_key, lost, malformed, read_directory,
-    replaced, shown, unavailable,
+    AcceptedHello, Rejection, accept_hello, changed, invalid_key, malformed, read_directory,
+    replaced, shown, stale_sessions, unavailable,
 };
 use super::sidecars::{NewStream, QUEUE, Sender, try_send};
 use super::unauthenticated::ConnectionPermit;
@@ -312,34 +312,6 @@ async fn authenticate(
         return Err(replaced());
     }
     Ok(hello)
-}
-
-/// The sessions that the sidecar holds and the directory does not bind to it, by a linearizable read. Rejects a lost
-/// worker id.
-pub(super) async fn stale_sessions(
-    directories: &dyn Directories,
-    hello: &AcceptedHello,
-) -> Result<BTreeSet<RequestId>, Rejection> {
-    if hello.held.is_empty() {
-        return Ok(BTreeSet::new());
-    }
-    let generation = directories.generation(hello.region);
-    let directory = read_directory(directories, hello.region).await?;
-    if directory.worker_lost(hello.worker) {
-        return Err(lost(hello.grant.version));
-    }
-    let stale = |(id, (bound_by, index)): (&RequestId, &(u64, u64))| {
-        // This generation knows nothing of a later one's bindings (H-23).
-        let knows = *bound_by <= generation;
-        (knows && !is_bound(&directory, *id, hello.worker, *index)).then_some(*id)
-    };
-    let stale = BTreeSet::from_iter(hello.held.iter().filter_map(stale));
-    if directory.is_dormant(hello.worker) && !stale.is_empty() {
-        let worker = hello.worker;
-        let ended = stale.len();
-        tracing::warn!(%worker, ended, "a worker has returned after its grace period, and sessions have ended meanwhile; raise --grace to make their calls wait instead");
-    }
-    Ok(stale)
 }
 
 fn welcome(port: &WorkerPort, hello: &AcceptedHello, stale: &BTreeSet<RequestId>) -> Welcome {

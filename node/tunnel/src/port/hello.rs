@@ -1,7 +1,7 @@
 //! Validates a sidecar's hello, the first message of its control stream. Builds the command that attaches its worker in the
 //! directory, and turns the reply into an acceptance or a rejection.
 
-use super::directories::{Directories, Grant, NoResponse};
+use super::directories::{Directories, Grant, NoResponse, is_bound};
 use super::links::Minimum;
 use super::sidecars::StreamId;
 use crate::timeouts;
@@ -16,7 +16,7 @@ use pontoon_proto::worker::refused::{Detail, Reason};
 use pontoon_proto::worker::{Hello, Succession};
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{AttachRefusal, ProcessId, Recycling, Reply, SidecarHost};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -197,6 +197,34 @@ async fn other_incarnation(
 /// A sidecar's text, as operators see it.
 pub(super) fn shown(text: &str) -> String {
     pontoon_proto::connect::printable_name(text, NAME_MAX)
+}
+
+/// The sessions that the sidecar holds and the directory does not bind to it, by a linearizable read. Rejects a lost
+/// worker id.
+pub(super) async fn stale_sessions(
+    directories: &dyn Directories,
+    hello: &AcceptedHello,
+) -> Result<BTreeSet<RequestId>, Rejection> {
+    if hello.held.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let generation = directories.generation(hello.region);
+    let directory = read_directory(directories, hello.region).await?;
+    if directory.worker_lost(hello.worker) {
+        return Err(lost(hello.grant.version));
+    }
+    let stale = |(id, (bound_by, index)): (&RequestId, &(u64, u64))| {
+        // This generation knows nothing of a later one's bindings (H-23).
+        let knows = *bound_by <= generation;
+        (knows && !is_bound(&directory, *id, hello.worker, *index)).then_some(*id)
+    };
+    let stale = BTreeSet::from_iter(hello.held.iter().filter_map(stale));
+    if directory.is_dormant(hello.worker) && !stale.is_empty() {
+        let worker = hello.worker;
+        let ended = stale.len();
+        tracing::warn!(%worker, ended, "a worker has returned after its grace period, and sessions have ended meanwhile; raise --grace to make their calls wait instead");
+    }
+    Ok(stale)
 }
 
 /// Checks a hello against the catalog and the grant of its worker key. `node` is this node's name.

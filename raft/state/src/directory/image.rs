@@ -10,7 +10,6 @@
 use super::access::Access;
 use super::command::{Credential, EnvelopeKey, Owner, SidecarHost, UserId};
 use super::contact::Contact;
-use super::index::Indexes;
 use super::names::Scoped;
 use super::records::{self, Item};
 use super::session::Session;
@@ -21,7 +20,6 @@ use crate::codec;
 use crate::machine::Clock;
 use crate::maps::SortedMap;
 use imbl::OrdMap;
-use pontoon_proto::format::FORMAT;
 use pontoon_proto::id::{FunctionId, KeyId, NodeId, RegionId, RequestId, WorkerId};
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -253,39 +251,6 @@ impl From<Directory> for Image {
             tombstones,
             lost,
             access,
-        }
-    }
-}
-
-impl From<Image> for Directory {
-    fn from(from: Image) -> Directory {
-        let indexes = Indexes::of(&from);
-        let Image {
-            region,
-            clock,
-            bindings,
-            arrivals,
-            sessions,
-            workers,
-            ended_boots,
-            tombstones,
-            lost,
-            access,
-        } = from;
-        Directory {
-            region,
-            clock,
-            bindings,
-            arrivals,
-            sessions,
-            workers,
-            ended_boots,
-            tombstones,
-            lost,
-            access,
-            indexes,
-            format: FORMAT,
-            entry: (0, 0),
         }
     }
 }

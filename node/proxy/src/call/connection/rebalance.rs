@@ -4,8 +4,8 @@
 
 use super::joining::WeakJoining;
 use super::{Connection, State};
-use crate::call::Context;
 use crate::call::connection::pin::{Entry, Pin};
+use crate::call::context::Context;
 use crate::call::in_flight::Phase;
 use pontoon_net::clock;
 use pontoon_net::drain::{Draining, Stage};

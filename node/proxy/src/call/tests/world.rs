@@ -563,7 +563,7 @@ impl World {
         let counters = Arc::new(Counters::default());
         let cx = Arc::new(Context {
             budgets: Default::default(),
-            registry: crate::call::Registry::first(),
+            reload: crate::call::ReloadSteps::first(),
             catalog: catalog.clone(),
             tokens: Tokens::new(false),
             authority: plan.authority,
@@ -600,6 +600,7 @@ impl World {
             }],
             Cores::default(),
             cx,
+            crate::Registry::new(1),
             drain.listener(),
         );
         let served = tasks::spawn(Kind::Worker, "test listener", served);

@@ -49,7 +49,8 @@ pub(super) fn user(options: &Options, arguments: &[String], variables: &Variable
     if !has_sessions(arguments, variables) {
         return None;
     }
-    let owners = Some(processes::at_one_address(&port)).filter(|owners| owners.len() > 1)?;
+    let owners = Some(processes::at_one_address(&port.sockets_by_address()))
+        .filter(|owners| owners.len() > 1)?;
     let users = processes::leaves(&owners).into_iter();
     let users = BTreeSet::from_iter(users.filter_map(platform::inspecting_user));
     let uid = users.first().filter(|uid| users.len() == 1 && **uid != 0)?;
@@ -74,9 +75,10 @@ pub(super) fn check_processes(
     let Some(port) = running_port(options).filter(|_| !findings.is_stateless) else {
         return Ok(());
     };
+    let sockets = port.sockets_by_address();
     // One process may have several listeners too, as Envoy has.
     if findings.hides_grpc_processes
-        && processes::listen_separately(&port, &processes::at_one_address(&port))
+        && processes::listen_separately(&sockets, &processes::at_one_address(&sockets))
     {
         if !is_installed {
             return Err(usage(&format!(

@@ -6,15 +6,13 @@
 //! | module | observes |
 //! | --- | --- |
 //! | [`listener`] | the sockets that listen on the worker's port |
-//! | [`processes`], [`owners`] | the processes behind those sockets, and their exits |
+//! | [`processes`], [`owners`](super::owners) | the processes behind those sockets, and their exits |
 //! | [`reuse_port`](super::reuse_port) | the process that has accepted a connection, if the port has several listeners |
 //! | [`remote`](super::remote) | the port of a worker without visible sockets |
 
 pub(crate) mod listener;
-pub(crate) mod owners;
 pub(crate) mod processes;
 
-use owners::{Layout, Owners};
 use pontoon_proto::key;
 use std::collections::BTreeSet;
 
@@ -66,6 +64,39 @@ pub(crate) enum Identity {
     },
 }
 
+/// The way in which a server uses its visible processes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Layout {
+    /// It has not responded yet, and may still fork: uWSGI listens before it loads its application.
+    #[default]
+    Unknown,
+    /// This process was alone at the first response. Its later children have merely inherited the listener.
+    Single(u32),
+    /// This process is the server. It accepts connections itself, or leaves that to several children.
+    Parent(u32),
+    /// This process accepts the connections, and its parent keeps the listener for a successor.
+    OnlyChild(u32),
+    /// Several processes accept connections, and their parent has no listener.
+    Siblings,
+    /// A gRPC server whose processes each have their own listener. Each session stays in one of them (C-RSM-7e).
+    Separate,
+}
+
+impl Layout {
+    /// The process whose exit is a restart.
+    pub(crate) fn main_process(self) -> Option<u32> {
+        match self {
+            Self::Single(pid) | Self::Parent(pid) | Self::OnlyChild(pid) => Some(pid),
+            Self::Unknown | Self::Siblings | Self::Separate => None,
+        }
+    }
+
+    /// Whether a session's state can be lost while the worker's fingerprint stays the same.
+    pub(crate) fn needs_record(self) -> bool {
+        matches!(self, Self::OnlyChild(_) | Self::Separate)
+    }
+}
+
 /// An event that may reveal a restart. Its `sockets` are the listeners that were visible right after it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Observation<'a> {
@@ -106,28 +137,6 @@ pub(crate) enum DialCheck {
 }
 
 impl Identity {
-    /// The identity after a successful health check, which has found these sockets and their `owners`.
-    pub(crate) fn updated(
-        &self,
-        platform: Platform,
-        sockets: Option<Sockets>,
-        owners: &Owners,
-    ) -> Self {
-        match (self, sockets) {
-            // A successor that overlaps the worker would otherwise take its place unnoticed.
-            (Self::ProcessIds(_), _) => self.clone(),
-            (_, None) => Self::Port,
-            (_, Some(ids)) if platform != Platform::Linux => Self::ProcessIds(ids),
-            (_, Some(sockets)) if owners.pids.is_empty() => Self::Listeners(sockets),
-            (_, Some(sockets)) => Self::Processes {
-                sockets,
-                owners: owners.pids.clone(),
-                own: owners.own.clone(),
-                layout: owners.layout,
-            },
-        }
-    }
-
     /// Decides whether the worker is still the same.
     pub(crate) fn judge(&self, platform: Platform, observation: Observation<'_>) -> Verdict {
         match observation {
@@ -331,29 +340,6 @@ mod tests {
         assert_eq!(processes(&[own + 1, own + 2]).fingerprint(), several);
         for identity in [Identity::Port, Identity::ProcessIds([1].into())] {
             assert_eq!(identity.fingerprint(), None, "{identity:?}");
-        }
-    }
-
-    #[test]
-    fn identity_follows_the_listeners_only_on_linux() {
-        let first = |platform, pids: &[u32]| {
-            let mut owners = Owners::default();
-            owners.pids = pids.to_vec();
-            Identity::Port.updated(platform, Some([1].into()), &owners)
-        };
-        assert_eq!(first(Platform::Linux, &[7]), processes(&[7]));
-        for (platform, expected) in [
-            (Platform::Linux, Identity::Listeners([1, 2].into())),
-            (Platform::MacOs, Identity::ProcessIds([1].into())),
-            (Platform::Windows, Identity::ProcessIds([1].into())),
-        ] {
-            let next =
-                first(platform, &[]).updated(platform, Some([1, 2].into()), &Owners::default());
-            assert_eq!(next, expected);
-            assert_eq!(
-                Identity::Port.updated(platform, None, &Owners::default()),
-                Identity::Port
-            );
         }
     }
 }

@@ -1,11 +1,10 @@
-//! Looks up the processes behind a local worker's port. [`super::owners`] follows them over time.
+//! Looks up the processes behind a local worker's port. [`owners`](crate::worker::owners) follows them over time.
 //!
 //! A process's sockets are visible only to the same user on the same machine or in the same container, and only on Linux.
 
 use super::Sockets;
-use crate::worker::target::{self, Connection, Target};
 use pontoon_net::platform::{self, ExitWatch, children, parent};
-use pontoon_net::socket::simulated;
+use pontoon_net::socket::{TcpStream, simulated};
 use pontoon_proto::backoff::Backoff;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -70,17 +69,16 @@ pub(crate) fn sockets_among(pid: u32, sockets: &Sockets) -> Sockets {
 }
 
 /// Whether two of these processes have different listeners at one address of a port (`SO_REUSEPORT`).
-pub(crate) fn listen_separately(port: &Target, owners: &[u32]) -> bool {
-    port.sockets_by_address().iter().any(|sockets| {
+pub(crate) fn listen_separately(by_address: &[Sockets], owners: &[u32]) -> bool {
+    by_address.iter().any(|sockets| {
         let held = owners.iter().map(|pid| sockets_among(*pid, sockets));
         BTreeSet::from_iter(held.filter(|held| !held.is_empty())).len() > 1
     })
 }
 
 /// The visible processes at the address of a port that has the most. Docker has one for each IP version, but only one of those gets a connection.
-pub(crate) fn at_one_address(port: &Target) -> Vec<u32> {
-    let all = port.sockets_by_address().into_iter();
-    let all = all.map(|sockets| owners(&sockets, &[]));
+pub(crate) fn at_one_address(by_address: &[Sockets]) -> Vec<u32> {
+    let all = by_address.iter().map(|sockets| owners(sockets, &[]));
     all.max_by_key(Vec::len).unwrap_or_default()
 }
 
@@ -107,8 +105,8 @@ pub(crate) fn has_socket(pid: u32, sockets: &Sockets) -> bool {
 
 /// Waits until a process has accepted a connection of ours, and returns the socket at its end. `None` if the connection closes
 /// first, or is not TCP.
-pub(crate) async fn accepted_socket(connection: &Connection) -> Option<u64> {
-    let stream = target::tcp(connection)?;
+pub(crate) async fn accepted_socket(stream: Option<&TcpStream>) -> Option<u64> {
+    let stream = stream?;
     let mut backoff = ACCEPT_POLL;
     loop {
         let ours = stream.local_addr().ok()?;
@@ -140,7 +138,6 @@ mod tests {
     use crate::worker::identity::listener;
     use futures::FutureExt as _;
     use pontoon_net::socket;
-    use pontoon_proto::connect::WorkerProtocol;
 
     /// The owners, once no process is starting: children of other tests have copies of all sockets until `exec`.
     async fn settled(sockets: &BTreeSet<u64>, known: &[u32]) -> Vec<u32> {
@@ -167,12 +164,12 @@ mod tests {
         let owners = settled(&sockets, &[]).await;
         assert_eq!(owners, [me]);
         assert_eq!(settled(&sockets, &owners).await, [me]);
-        let target = Target::parse(&address, None, None).unwrap();
-        let dial = target.dial(Duration::from_secs(5), WorkerProtocol::Http1);
-        let connection = dial.await.unwrap();
-        assert_eq!(accepted_socket(&connection).now_or_never(), None);
+        let connection = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        assert_eq!(accepted_socket(Some(&connection)).now_or_never(), None);
         let _accepted = listener.accept().await.unwrap();
-        let socket = accepted_socket(&connection).await.unwrap();
+        let socket = accepted_socket(Some(&connection)).await.unwrap();
         assert_eq!(holder(socket, owners), Some(me));
         assert_eq!(holder(socket, []), None);
     }

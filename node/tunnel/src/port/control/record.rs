@@ -1,8 +1,7 @@
 //! Records an attached worker: in its directory by proposals, and for a stateless one also in this node's own table.
 
 use super::{Control, StreamEnd};
-use crate::port::attach::stale_sessions;
-use crate::port::hello::{Rejection, attach_result, lost, unavailable};
+use crate::port::hello::{Rejection, attach_result, lost, stale_sessions, unavailable};
 use crate::port::sidecars::end_session;
 use crate::port::{heartbeat, propose, rollback, takeover};
 use crate::timeouts;

@@ -5,12 +5,47 @@
 //! the result with that of incremental updates.
 
 use super::{CallerId, Dependent, Due, Indexes, Keys, QueuePosition, Slots, dependents};
+use crate::directory::Directory;
 use crate::directory::command::Recycling;
 use crate::directory::image::Image;
 use crate::directory::session::Session;
 use crate::maps::{SortedMap, dense};
+use pontoon_proto::format::FORMAT;
 use pontoon_proto::id::{NodeBoot, RequestId, WorkerId};
 use uuid::Uuid;
+
+impl From<Image> for Directory {
+    fn from(from: Image) -> Directory {
+        let indexes = Indexes::of(&from);
+        let Image {
+            region,
+            clock,
+            bindings,
+            arrivals,
+            sessions,
+            workers,
+            ended_boots,
+            tombstones,
+            lost,
+            access,
+        } = from;
+        Directory {
+            region,
+            clock,
+            bindings,
+            arrivals,
+            sessions,
+            workers,
+            ended_boots,
+            tombstones,
+            lost,
+            access,
+            indexes,
+            format: FORMAT,
+            entry: (0, 0),
+        }
+    }
+}
 
 /// The index keys of each session.
 fn keys(image: &Image) -> impl Iterator<Item = (RequestId, Keys)> + '_ {
@@ -41,7 +76,7 @@ fn by_worker<K>(items: &[Item<K>]) -> impl Iterator<Item = (WorkerId, &[Item<K>]
 
 impl Indexes {
     /// Builds everything from the records.
-    pub(in crate::directory) fn of(image: &Image) -> Indexes {
+    fn of(image: &Image) -> Indexes {
         let mut indexes = Indexes {
             blocking: image.access.rankings.blocking.clone(),
             ..Indexes::default()

@@ -1,14 +1,8 @@
-//! The client connections of this process by number, and the steps of a reload that their calls wait for.
+//! The steps of a reload that connections and calls wait for.
 
-use super::connection::Connection;
 use parking_lot::Mutex;
-use pontoon_net::channel::Outbox;
 use pontoon_net::metrics::Gauge;
-use pontoon_proto::reload as pb;
-use pontoon_scheduler::SessionHandle;
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -19,11 +13,8 @@ const FORWARD_INTERVAL: Duration = Duration::from_millis(2);
 /// The longest time that forwarding all of them may take.
 const FORWARD_WITHIN: Duration = Duration::from_millis(500);
 
-/// The client connections of this process.
-pub struct Registry<M: SessionHandle> {
-    pub(crate) connections: Mutex<Connections<M>>,
-    /// The number of the next connection. It continues across reloads.
-    pub(crate) next_number: AtomicU64,
+/// This process's part in a reload.
+pub struct ReloadSteps {
     /// Cancelled once a successor serves the requests of retired processes, and then once it serves those of new connections.
     pub(crate) admits_forwarded: CancellationToken,
     pub(crate) admits_clients: CancellationToken,
@@ -37,33 +28,18 @@ pub struct Registry<M: SessionHandle> {
     pub(crate) forwarders: Arc<Gauge>,
 }
 
-pub(crate) struct Connections<M: SessionHandle> {
-    /// Those whose sockets this process has.
-    pub(crate) own: BTreeMap<u64, Arc<Connection<M>>>,
-    /// Those of retired processes.
-    pub(crate) adopted: BTreeMap<u64, Arc<Connection<M>>>,
-    /// Set once this process is retired.
-    pub(crate) reports: Option<Outbox<pb::Report>>,
-}
-
-impl<M: SessionHandle> Registry<M> {
-    /// The registry of a node's first process, which serves immediately.
+impl ReloadSteps {
+    /// Those of a node's first process, which serves immediately.
     pub fn first() -> Self {
-        let registry = Self::successor(1);
-        registry.admits_forwarded.cancel();
-        registry.admits_clients.cancel();
-        registry
+        let steps = Self::successor();
+        steps.admits_forwarded.cancel();
+        steps.admits_clients.cancel();
+        steps
     }
 
-    /// That of a successor, whose connections have numbers from `next_number` on.
-    pub fn successor(next_number: u64) -> Self {
+    /// Those of a successor, which serves after [`Self::admit`].
+    pub fn successor() -> Self {
         Self {
-            connections: Mutex::new(Connections {
-                own: BTreeMap::new(),
-                adopted: BTreeMap::new(),
-                reports: None,
-            }),
-            next_number: next_number.into(),
             admits_forwarded: CancellationToken::new(),
             admits_clients: CancellationToken::new(),
             paused: CancellationToken::new(),
@@ -117,24 +93,21 @@ mod tests {
     use super::*;
     use futures::future::join_all;
     use pontoon_net::clock;
-    use pontoon_scheduler::{SessionService, Sessions};
 
     #[tokio::test(start_paused = true)]
     async fn waiting_requests_are_forwarded_in_order_of_arrival_and_before_new_clients() {
-        let registry = Registry::<<Sessions as SessionService>::Handle>::successor(1);
+        let steps = ReloadSteps::successor();
         let began = clock::now();
         let order = Mutex::new(Vec::new());
         let request = async |arrival: u64| {
-            registry
-                .await_turn(began + Duration::from_secs(arrival))
-                .await;
+            steps.await_turn(began + Duration::from_secs(arrival)).await;
             order.lock().push(arrival);
         };
         let successor = async {
             tokio::time::sleep(Duration::from_secs(10)).await;
             assert!(order.lock().is_empty());
-            registry.commit();
-            registry.admit(5).await;
+            steps.commit();
+            steps.admit(5).await;
             order.lock().push(99);
         };
         tokio::join!(join_all([3, 1, 4, 0, 2].map(request)), successor);

@@ -1,8 +1,8 @@
 //! Follows the processes that have a worker's listening sockets, and decides whose exit is a restart (C-RSM-7f).
 
-use super::{Identity, Sockets, processes};
-use crate::worker::detected::Detected;
-use crate::worker::{grpc_health, protocol};
+use super::detected::Detected;
+use super::identity::{Identity, Layout, Platform, Sockets, processes};
+use super::{grpc_health, protocol};
 use pontoon_net::clock;
 use pontoon_net::platform::{ExitWatch, parent};
 use pontoon_net::socket::simulated;
@@ -19,46 +19,13 @@ const FORK_RECOUNT_DELAY: Duration = Duration::from_millis(50);
 /// with the new one, in gunicorn for up to 30 s.
 const OVERLAP_MAX: Duration = Duration::from_secs(60);
 
-/// The way in which a server uses its visible processes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Layout {
-    /// It has not responded yet, and may still fork: uWSGI listens before it loads its application.
-    #[default]
-    Unknown,
-    /// This process was alone at the first response. Its later children have merely inherited the listener.
-    Single(u32),
-    /// This process is the server. It accepts connections itself, or leaves that to several children.
-    Parent(u32),
-    /// This process accepts the connections, and its parent keeps the listener for a successor.
-    OnlyChild(u32),
-    /// Several processes accept connections, and their parent has no listener.
-    Siblings,
-    /// A gRPC server whose processes each have their own listener. Each session stays in one of them (C-RSM-7e).
-    Separate,
-}
-
-impl Layout {
-    /// The process whose exit is a restart.
-    pub(crate) fn main_process(self) -> Option<u32> {
-        match self {
-            Self::Single(pid) | Self::Parent(pid) | Self::OnlyChild(pid) => Some(pid),
-            Self::Unknown | Self::Siblings | Self::Separate => None,
-        }
-    }
-
-    /// Whether a session's state can be lost while the worker's fingerprint stays the same.
-    pub(crate) fn needs_record(self) -> bool {
-        matches!(self, Self::OnlyChild(_) | Self::Separate)
-    }
-}
-
 /// Follows the processes that have one worker's listening sockets.
 #[derive(Default)]
 pub(crate) struct Owners {
-    pub(super) pids: Vec<u32>,
+    pids: Vec<u32>,
     /// The listeners that they have. Any other one on the port belongs to a second server.
-    pub(super) own: Sockets,
-    pub(super) layout: Layout,
+    own: Sockets,
+    layout: Layout,
     /// All listeners on the port at the last count.
     sockets: Sockets,
     /// The parent that has started several of them, and may start more.
@@ -74,8 +41,8 @@ pub(crate) struct Owners {
 
 impl Owners {
     /// Counts them again after a health check, which has found these `sockets`. Invisible ones are sought only at the first.
-    pub(crate) async fn update(&mut self, worker: &Detected, sockets: Option<&Sockets>) {
-        let sockets = sockets.cloned().unwrap_or_default();
+    pub(crate) async fn update(&mut self, worker: &Detected, sockets: Option<Sockets>) {
+        let sockets = sockets.unwrap_or_default();
         let mut pids = Vec::new();
         if !sockets.is_empty() && (worker.identity == Identity::Port || !self.pids.is_empty()) {
             let known = Vec::from_iter(self.pids.iter().copied().chain(self.starter));
@@ -111,10 +78,28 @@ impl Owners {
         }
         if (has_changed || was_unknown)
             && self.own.len() > 1
-            && processes::listen_separately(&worker.target, &self.pids)
+            && processes::listen_separately(&worker.target.sockets_by_address(), &self.pids)
             && self.is_grpc(worker).await
         {
             self.layout = Layout::Separate;
+        }
+    }
+
+    /// The identity that follows `before`, after an update.
+    pub(crate) fn identity(&self, before: &Identity, platform: Platform) -> Identity {
+        let sockets = self.sockets.clone();
+        match before {
+            // A successor that overlaps the worker would otherwise take its place unnoticed.
+            Identity::ProcessIds(_) => before.clone(),
+            _ if sockets.is_empty() => Identity::Port,
+            _ if platform != Platform::Linux => Identity::ProcessIds(sockets),
+            _ if self.pids.is_empty() => Identity::Listeners(sockets),
+            _ => Identity::Processes {
+                sockets,
+                owners: self.pids.clone(),
+                own: self.own.clone(),
+                layout: self.layout,
+            },
         }
     }
 
@@ -197,6 +182,27 @@ async fn first_layout(worker: &Detected, pids: &[u32]) -> Layout {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn identity_follows_the_listeners_only_on_linux() {
+        let found = |sockets: &[u64], pids: &[u32]| Owners {
+            sockets: sockets.iter().copied().collect(),
+            pids: pids.to_vec(),
+            ..Owners::default()
+        };
+        let visible = found(&[1], &[7]).identity(&Identity::Port, Platform::Linux);
+        assert_eq!(visible.owners(), [7]);
+        for (platform, expected) in [
+            (Platform::Linux, Identity::Listeners([1, 2].into())),
+            (Platform::MacOs, Identity::ProcessIds([1].into())),
+            (Platform::Windows, Identity::ProcessIds([1].into())),
+        ] {
+            let first = found(&[1], &[]).identity(&Identity::Port, platform);
+            assert_eq!(found(&[1, 2], &[]).identity(&first, platform), expected);
+            let remote = found(&[], &[]).identity(&Identity::Port, platform);
+            assert_eq!(remote, Identity::Port);
+        }
+    }
 
     #[test]
     fn c_rsm_7f_only_a_whole_minute_with_two_children_makes_them_several() {
