@@ -8,7 +8,7 @@ use super::options::Settings;
 use super::transport::{ConnectError, ConnectOptions, Framing, Probed, Step, TIMED_OUT};
 use super::worker::detected::Detected;
 use super::worker::health::{LastReceived, WorkerState};
-use super::worker::identity::{Identity, Layout, Platform};
+use super::worker::identity::{Identity, Platform};
 use super::worker::{host, http, shared_port};
 use crate::incarnation::process_record;
 use crate::worker::models;
@@ -71,9 +71,8 @@ pub struct Findings {
     pub(crate) is_stateless: bool,
     /// The next sidecar can recognize the worker, and take over its sessions.
     pub(crate) is_identified: bool,
-    /// Each session stays in one of several processes.
-    pub(crate) separates_sessions: bool,
-    /// That may be needed, but the processes are invisible.
+    pub(crate) sharing: shared_port::Sharing,
+    /// Each session may have to stay in one process, but the processes are invisible.
     pub(crate) hides_grpc_processes: bool,
 }
 
@@ -505,7 +504,7 @@ impl Check<'_> {
         if self.findings.is_stateless {
             return Ok(());
         }
-        self.findings.separates_sessions = worker.identity.layout() == Layout::Separate;
+        self.findings.sharing = shared_port::Sharing::of(worker).await;
         self.findings.hides_grpc_processes = shared_port::hides_grpc_processes(worker).await;
         if is_installation {
             return Ok(());
@@ -516,8 +515,7 @@ impl Check<'_> {
                 ..FailedStep::new("process", shared_port::HIDDEN, shared_port::HIDDEN_ADVICE)
             });
         }
-        if let Some(line) = shared_port::describe(&worker.target, self.findings.separates_sessions)
-        {
+        if let Some(line) = shared_port::describe(&worker.target, self.findings.sharing) {
             self.report("note", "process", line);
         }
         Ok(())

@@ -101,14 +101,15 @@ fn identified(pid: u32) -> Option<(u32, String)> {
     Some((pid, processes::identity(pid)?))
 }
 
-/// The saved sessions whose process is one of `candidates`, with its id.
-pub(super) fn load(settings: &Settings, candidates: &[u32]) -> BTreeMap<RequestId, u32> {
+/// The saved sessions, each with the id of its process if that is one of `candidates`.
+pub(super) fn load(settings: &Settings, candidates: &[u32]) -> BTreeMap<RequestId, Option<u32>> {
     let text = file(settings).and_then(|file| state_file::read(&file, FILE_MAX).ok());
     let saved: BTreeMap<String, String> = text
         .and_then(|text| serde_json::from_str(&text).ok())
         .unwrap_or_default();
     let alive = candidates.iter().copied().filter_map(identified);
     let pids = BTreeMap::from_iter(alive.map(|(pid, identity)| (identity, pid)));
-    let entry = |(id, identity): (String, String)| Some((id.parse().ok()?, *pids.get(&identity)?));
+    let entry =
+        |(id, identity): (String, String)| Some((id.parse().ok()?, pids.get(&identity).copied()));
     saved.into_iter().filter_map(entry).collect()
 }

@@ -56,11 +56,17 @@ impl WorkerIncarnation {
                 .await
                 .is_some()
                 && incarnation.identity().layout() == layout
-                && !incarnation.contact().is_stateless
+                && incarnation.has_state_in(layout)
             {
                 incarnation.child_exited.cancel();
             }
         });
+    }
+
+    /// Whether the exit of a layout's main process is a restart. A server may replace its only child while that has no session.
+    fn has_state_in(&self, layout: Layout) -> bool {
+        let is_idle = self.lock().slots.sessions().next().is_none();
+        !(self.contact().is_stateless || is_idle && matches!(layout, Layout::OnlyChild(_)))
     }
 
     /// Takes the identity from a health check. Returns the cause of death if that shows a restart, which matters only with sessions.
@@ -71,16 +77,22 @@ impl WorkerIncarnation {
         }
         let owners = identity.owners();
         if let Verdict::Exited(pid) = before.judge(Platform::current(), Observation::Owners(owners))
-            && !self.contact().is_stateless
+            && self.has_state_in(before.layout())
         {
             return Some(format!("the worker's process {pid} has exited"));
         }
         self.lock().identity = Arc::new(identity.clone());
         if identity.layout() != before.layout() {
+            if let (Layout::OnlyChild(_), Layout::OnlyChild(pid)) =
+                (before.layout(), identity.layout())
+            {
+                tracing::info!(pid, "the worker has replaced its only child");
+            }
             self.watch_only_child();
         }
-        if identity.layout() == Layout::Separate {
-            let is_lost = |process: Option<u32>| process.is_some_and(|pid| !owners.contains(&pid));
+        if identity.layout().needs_record() || identity.layout() == Layout::Unknown {
+            let is_lost =
+                |_, process: Option<u32>| process.is_some_and(|pid| !owners.contains(&pid));
             let sessions = self.lose(&mut self.lock(), is_lost);
             if sessions > 0 {
                 tracing::info!(
@@ -99,12 +111,17 @@ impl WorkerIncarnation {
         }
         let saved = process_record::load(&self.settings, state.identity.owners());
         for (id, ..) in state.slots.sessions() {
-            if let Some(&process) = saved.get(&id) {
+            if let Some(&Some(process)) = saved.get(&id) {
                 state.held.entry(id).or_default().process = Some(process);
             }
         }
-        let needs_record = state.identity.layout().needs_record();
-        let sessions = self.lose(state, |process| needs_record && process.is_none());
+        let layout = state.identity.layout();
+        let sessions = self.lose(state, |id, process| {
+            // A server that is too busy to show its layout may be starting its next child.
+            let needs_process =
+                layout.needs_record() || layout == Layout::Unknown && saved.contains_key(&id);
+            needs_process && process.is_none()
+        });
         if sessions > 0 {
             tracing::warn!(
                 sessions,
@@ -114,10 +131,14 @@ impl WorkerIncarnation {
     }
 
     /// Ends the sessions whose process `is_lost`, and reports them to the nodes. Returns their number.
-    fn lose(self: &Arc<Self>, state: &mut State, is_lost: impl Fn(Option<u32>) -> bool) -> usize {
+    fn lose(
+        self: &Arc<Self>,
+        state: &mut State,
+        is_lost: impl Fn(RequestId, Option<u32>) -> bool,
+    ) -> usize {
         let process = |id: &RequestId| state.held.get(id)?.process;
         let all = state.slots.sessions();
-        let lost = all.filter(|(id, ..)| is_lost(process(id)));
+        let lost = all.filter(|(id, ..)| is_lost(*id, process(id)));
         let lost = Vec::from_iter(lost.map(|(id, _, fence)| (id, fence.index)));
         for (id, _) in &lost {
             let slot = state.slots.end(*id);

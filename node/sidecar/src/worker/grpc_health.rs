@@ -31,7 +31,7 @@ fn health_request(service: &str) -> Bytes {
 
 /// Tests an HTTP/2 server for gRPC on a new connection. One that does not respond counts, because its health service may wait behind its calls.
 pub(super) async fn is_grpc(target: &Target) -> bool {
-    let ask = async {
+    let request = async {
         let stream = target.dial(WITHIN, WorkerProtocol::Http2).await.ok()?;
         let (sender, connection) = h2::client::handshake(stream).await.ok()?;
         let mut is_grpc = false;
@@ -39,7 +39,10 @@ pub(super) async fn is_grpc(target: &Target) -> bool {
         tokio::join!(response, connection).0.ok()?;
         Some(is_grpc)
     };
-    clock::within(WITHIN, ask).await.flatten().unwrap_or(true)
+    clock::within(WITHIN, request)
+        .await
+        .flatten()
+        .unwrap_or(true)
 }
 
 /// One `grpc.health.v1.Health/Check`. Sets `is_grpc` if the response has a gRPC status.

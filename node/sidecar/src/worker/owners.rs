@@ -30,6 +30,8 @@ pub(crate) struct Owners {
     sockets: Sockets,
     /// The parent that has started several of them, and may start more.
     starter: Option<u32>,
+    /// The parent of the only child, which starts its successor.
+    parent_of_child: Option<u32>,
     /// Since when the only child has had a sibling.
     overlaps_since: Option<Instant>,
     /// Whether the server supports gRPC, once that has mattered.
@@ -61,12 +63,16 @@ impl Owners {
                 }
                 if has_responded {
                     self.layout = first_layout(worker, &pids).await;
+                    self.parent_of_child = self.layout.main_process().and_then(parent);
                 }
             }
             Layout::Single(only) if pids.contains(&only) => pids = vec![only],
-            Layout::OnlyChild(child) if let Some(parent) = parent(child) => {
-                let children = processes::children_among(parent, &pids).len();
-                if self.has_outlasted_a_reload(children, clock::now()) && pids.contains(&child) {
+            Layout::OnlyChild(child) if let Some(parent) = self.parent_of_child => {
+                let children = processes::children_among(parent, &pids);
+                let is_several = self.has_outlasted_a_reload(children.len(), clock::now());
+                if !pids.contains(&child) {
+                    self.layout = Layout::OnlyChild(children.first().copied().unwrap_or(child));
+                } else if is_several {
                     self.layout = Layout::Parent(parent);
                 }
             }
@@ -113,7 +119,8 @@ impl Owners {
         if let [.., one, other] = pids[..]
             && parent(one) == parent(other)
         {
-            self.starter = parent(one);
+            // Process 1 also starts or adopts unrelated servers.
+            self.starter = parent(one).filter(|pid| *pid != 1);
         }
         if !pontoon_net::host::is_simulated() {
             self.exits = pids.iter().copied().filter_map(ExitWatch::new).collect();
@@ -170,13 +177,20 @@ async fn first_layout(worker: &Detected, pids: &[u32]) -> Layout {
     if only_children.is_empty() {
         return Layout::Parent(root);
     }
-    let Ok(acceptor) = protocol::find_acceptor(&worker.target, worker.protocol(), pids).await
+    let Ok(acceptors) = protocol::find_acceptors(&worker.target, worker.protocol(), pids).await
     else {
         return Layout::Unknown;
     };
-    iter::successors(acceptor, |pid| parent(*pid))
-        .find(|pid| only_children.contains(pid))
-        .map_or(Layout::Parent(root), Layout::OnlyChild)
+    let child = |acceptor: &u32| {
+        iter::successors(Some(*acceptor), |pid| parent(*pid))
+            .find(|pid| only_children.contains(pid))
+    };
+    match Vec::from_iter(acceptors.iter().map(child))[..] {
+        [Some(child), ref others @ ..] if others.iter().all(|other| *other == Some(child)) => {
+            Layout::OnlyChild(child)
+        }
+        _ => Layout::Parent(root),
+    }
 }
 
 #[cfg(test)]

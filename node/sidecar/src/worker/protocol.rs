@@ -7,6 +7,7 @@ use super::identity::processes;
 use super::target::{self, Target};
 use pontoon_proto::connect::PREFACE;
 use pontoon_proto::connect::WorkerProtocol;
+use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -112,12 +113,27 @@ pub(super) async fn detect(
     })
 }
 
-/// Repeats the test on a new connection, and returns which of these processes or their children has accepted that.
+/// Finds the processes that accept a few connections in a row, among these and their children. Stops at the second one.
 ///
 /// # Errors
 ///
-/// If the connection fails, or is not accepted in time.
-pub(super) async fn find_acceptor(
+/// If a connection fails, or is not accepted in time.
+pub(super) async fn find_acceptors(
+    target: &Target,
+    protocol: WorkerProtocol,
+    among: &[u32],
+) -> io::Result<BTreeSet<u32>> {
+    const CONNECTIONS: usize = 6;
+    let mut acceptors = BTreeSet::new();
+    for _ in 0..CONNECTIONS {
+        if acceptors.len() < 2 {
+            acceptors.extend(find_acceptor(target, protocol, among).await?);
+        }
+    }
+    Ok(acceptors)
+}
+
+async fn find_acceptor(
     target: &Target,
     protocol: WorkerProtocol,
     among: &[u32],

@@ -1,26 +1,59 @@
-//! Tells the operator what it means for sessions that several processes share the worker's port (K-USR-2).
+//! Reports what it means for sessions that several processes share the worker's port (K-USR-2).
 
 use super::detected::Detected;
-use super::grpc_health;
-use super::identity::{Identity, processes};
+use super::identity::{Identity, Layout, processes};
 use super::target::Target;
+use super::{grpc_health, protocol};
 use pontoon_proto::connect::WorkerProtocol;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// The problem that [`hides_grpc_processes`] detects.
 pub(crate) const HIDDEN: &str = "the gRPC server has several listeners, and their processes are not visible, so a session's calls may reach different ones";
 
 /// Its remedy.
-pub(crate) const HIDDEN_ADVICE: &str = "run the sidecar as the server's user or as root, with --user for --install, or publish a server without state with --stateless";
+pub(crate) const HIDDEN_ADVICE: &str = "run the sidecar as the server's user or as root, with --user for --install, or publish a server without state with --stateless; a server of one process, or a proxy, is not affected";
 
-/// One line about the visible processes that share a port, if there are several. `keeps_sessions` is true if each session stays in one.
-pub(crate) fn describe(port: &Target, keeps_sessions: bool) -> Option<String> {
+/// The way in which processes share a port, as far as their sockets don't show that.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Sharing {
+    /// Only processes without children accept connections.
+    #[default]
+    Usual,
+    /// A parent and its only child both accept connections, as in uWSGI without a master.
+    WithParent,
+    /// Each session stays in one process.
+    Separate,
+}
+
+impl Sharing {
+    pub(crate) async fn of(worker: &Detected) -> Self {
+        let owners = worker.identity.owners();
+        match worker.identity.layout() {
+            Layout::Separate => Self::Separate,
+            Layout::Parent(_) | Layout::OnlyChild(_) if owners.len() == 2 => {
+                match protocol::find_acceptors(&worker.target, worker.protocol(), owners).await {
+                    Ok(acceptors) if acceptors.iter().eq(BTreeSet::from_iter(owners)) => {
+                        Self::WithParent
+                    }
+                    _ => Self::Usual,
+                }
+            }
+            _ => Self::Usual,
+        }
+    }
+}
+
+/// One line about the visible processes that share a port, if there are several.
+pub(crate) fn describe(port: &Target, sharing: Sharing) -> Option<String> {
     let count = processes::leaves(&processes::at_one_address(&port.sockets_by_address())).len();
-    let consequence = if keeps_sessions {
+    let consequence = if sharing == Sharing::Separate {
         "and each session stays in one of them"
     } else {
         "and any of them may get a session's call; for state in memory, give each its own port and sidecar"
     };
-    (count > 1).then(|| format!("several processes share {port}, {consequence}"))
+    (count > 1 || sharing == Sharing::WithParent)
+        .then(|| format!("several processes share {port}, {consequence}"))
 }
 
 /// Whether the worker is a gRPC server that has several listeners at one address, and whose processes are invisible. If those are

@@ -223,6 +223,42 @@ fn c_rsm_7f_queued_call_gets_no_response_from_the_successor_of_the_only_child() 
 }
 
 #[test]
+fn c_rsm_7f_only_child_without_a_session_is_replaced_without_a_restart() {
+    let _logs = shared().logs_on_panic();
+    let Some((server, sidecar)) = Server::forking("unused", &["forking_server", "one"], 1) else {
+        return;
+    };
+    process::send(children_of(&server)[0], Signal::KILL);
+    server.await_forks(2);
+    wait::until(WITHIN, "the sidecar follows the new child", || {
+        let output = sidecar.output();
+        assert!(!output.contains("has exited"), "{output}");
+        output.contains("replaced its only child").then_some(())
+    });
+    let (session, child) = server.open();
+    process::send(child, Signal::KILL);
+    server.await_not_found(&session);
+}
+
+#[test]
+fn k_att_8d_takeover_ends_the_sessions_of_a_dead_child_while_its_successor_is_busy() {
+    let _logs = shared().logs_on_panic();
+    let Some((server, sidecar)) = Server::forking("busy-child", &["forking_server", "one"], 1)
+    else {
+        return;
+    };
+    let (session, child) = server.open();
+    server.stop(sidecar, Signal::KILL, &[&session]);
+    process::send(child, Signal::KILL);
+    server.await_forks(2);
+    let successor = children_of(&server)[1];
+    process::send(successor, Signal::STOP);
+    let _sidecar = server.sidecar_with(1, &["--health", "tcp"]);
+    process::send(successor, Signal::CONT);
+    server.await_not_found(&session);
+}
+
+#[test]
 fn k_att_8d_session_survives_its_sidecar_only_if_the_only_child_does() {
     let _logs = shared().logs_on_panic();
     let command = ["gunicorn", "--workers", "1", "apps:wsgi", "--bind"];

@@ -282,7 +282,9 @@ pub(crate) fn install(options: Options) -> Result<(), Stop> {
     }
     variables.insert(users::VARIABLE.to_owned(), server::users(&options, &all));
     let service = Service::for_installation(&options);
-    let user = match (&options.user, service.user()) {
+    // A command must not inherit the rights that a sidecar was given to see a server.
+    let installed = service.user().filter(|_| options.command.is_empty());
+    let user = match (&options.user, installed) {
         (Some(name), _) => User::of(Some(name))?,
         (None, Some(installed)) => installed,
         (None, None) => {

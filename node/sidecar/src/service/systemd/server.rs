@@ -62,7 +62,7 @@ pub(super) fn user(options: &Options, arguments: &[String], variables: &Variable
     Some(user)
 }
 
-/// Says so if several processes share the port of a version with sessions. `findings` are those of the service's user.
+/// Reports it if several processes share the port of a version with sessions. `findings` are those of the service's user.
 ///
 /// # Errors
 ///
@@ -86,7 +86,7 @@ pub(super) fn check_processes(
             )));
         }
         say(&format!("Warning: {HIDDEN}; {HIDDEN_ADVICE}."));
-    } else if let Some(line) = shared_port::describe(&port, findings.separates_sessions) {
+    } else if let Some(line) = shared_port::describe(&port, findings.sharing) {
         say(&format!("Note: {line}."));
     }
     Ok(())
