@@ -83,23 +83,28 @@ impl WorkerIncarnation {
         }
         self.lock().identity = Arc::new(identity.clone());
         if identity.layout() != before.layout() {
-            if let (Layout::OnlyChild(_), Layout::OnlyChild(pid)) =
-                (before.layout(), identity.layout())
-            {
-                tracing::info!(pid, "the worker has replaced its only child");
+            match (before.layout(), identity.layout()) {
+                (Layout::OnlyChild(_), Layout::OnlyChild(pid)) => {
+                    tracing::info!(pid, "the worker has replaced its only child")
+                }
+                (Layout::OnlyChild(_), Layout::Parent(_)) => {
+                    self.lock()
+                        .held
+                        .values_mut()
+                        .for_each(|held| held.process = None);
+                    self.attributed.notify_one();
+                }
+                _ => {}
             }
             self.watch_only_child();
         }
-        if identity.layout().needs_record() || identity.layout() == Layout::Unknown {
-            let is_lost =
-                |_, process: Option<u32>| process.is_some_and(|pid| !owners.contains(&pid));
-            let sessions = self.lose(&mut self.lock(), is_lost);
-            if sessions > 0 {
-                tracing::info!(
-                    sessions,
-                    "a process of the worker has exited, and its sessions with it"
-                );
-            }
+        let is_lost = |_, process: Option<u32>| process.is_some_and(|pid| !owners.contains(&pid));
+        let sessions = self.lose(&mut self.lock(), is_lost);
+        if sessions > 0 {
+            tracing::info!(
+                sessions,
+                "a process of the worker has exited, and its sessions with it"
+            );
         }
         None
     }
@@ -117,10 +122,8 @@ impl WorkerIncarnation {
         }
         let layout = state.identity.layout();
         let sessions = self.lose(state, |id, process| {
-            // A server that is too busy to show its layout may be starting its next child.
-            let needs_process =
-                layout.needs_record() || layout == Layout::Unknown && saved.contains_key(&id);
-            needs_process && process.is_none()
+            // The layout doesn't show an only child while the server is busy, or reloads.
+            process.is_none() && (layout.needs_record() || saved.contains_key(&id))
         });
         if sessions > 0 {
             tracing::warn!(

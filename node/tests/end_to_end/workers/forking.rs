@@ -259,6 +259,26 @@ fn k_att_8d_takeover_ends_the_sessions_of_a_dead_child_while_its_successor_is_bu
 }
 
 #[test]
+fn k_att_8d_session_ends_with_its_child_after_a_takeover_during_a_reload() {
+    let _logs = shared().logs_on_panic();
+    let command = ["gunicorn", "--workers", "1", "apps:wsgi", "--bind"];
+    let Some((server, sidecar)) = Server::forking("overlap", &command, 1) else {
+        return;
+    };
+    let (session, child) = server.open();
+    server.stop(sidecar, Signal::TERM, &[&session]);
+    process::send(child, Signal::STOP);
+    server.process.signal(Signal::HUP);
+    server.await_forks(2);
+    let sidecar = server.sidecar(1);
+    process::send(child, Signal::KILL);
+    wait::until(WITHIN, "the sidecar has noticed", || {
+        sidecar.output().contains("has exited").then_some(())
+    });
+    server.await_not_found(&session);
+}
+
+#[test]
 fn k_att_8d_session_survives_its_sidecar_only_if_the_only_child_does() {
     let _logs = shared().logs_on_panic();
     let command = ["gunicorn", "--workers", "1", "apps:wsgi", "--bind"];
