@@ -19,4 +19,4 @@ pub mod store;
 pub mod wakes;
 
 use pontoon_state::maps;
-pub use pontoon_state::{catalog, codec, directory, machine, member, placement, tolerance};
+pub use pontoon_state::{catalog, codec, directory, machine, member, placement, record, tolerance};

@@ -66,17 +66,24 @@ pub(super) async fn create_function(
     Ok(admin.create_function(request).await?.into_inner().id)
 }
 
-/// Creates a version of a function, and returns its id.
+/// Creates a version of a function with NVCF's behaviour and times, and returns its id.
 pub(super) async fn create_version(
     admin: &mut Admin,
     function_id: &str,
     policy: pb::VersionPolicy,
 ) -> Result<String, Error> {
+    let has_sessions = !policy.stateless();
+    let policy = pb::VersionPolicy {
+        grace_ms: Some(9_000),
+        wait_ms: Some(30_000),
+        pin: if has_sessions { "connection" } else { "" }.to_owned(),
+        private: Some(false),
+        ..policy
+    };
     let request = timed(pb::CreateVersionRequest {
-        name: String::new(),
         function_id: function_id.to_owned(),
-        id: String::new(),
         policy: Some(policy),
+        ..Default::default()
     });
     Ok(admin.create_version(request).await?.into_inner().id)
 }
@@ -105,6 +112,7 @@ async fn create_key(
         kind: kind.to_owned(),
         tenant_id: tenant_id.to_owned(),
         subject: "chaos".to_owned(),
+        no_manage: Some(false),
         version_id: version_id.to_owned(),
         ..Default::default()
     });

@@ -88,7 +88,7 @@ impl Pontoon {
     pub async fn function(&self, slots: u32) -> Result<Function, Error> {
         let policy = pb::VersionPolicy {
             slots,
-            stateless: self.options.stateless,
+            stateless: Some(self.options.stateless),
             ..Default::default()
         };
         self.world.create_function(policy).await
@@ -98,7 +98,7 @@ impl Pontoon {
     pub async fn openai_function(&self, slots: u32) -> Result<Function, Error> {
         let policy = pb::VersionPolicy {
             slots,
-            stateless: true,
+            stateless: Some(true),
             api: "openai".to_owned(),
             ..Default::default()
         };

@@ -267,13 +267,13 @@ impl World {
             },
             Workers::Stateless => pb::VersionPolicy {
                 slots: plan.slots,
-                stateless: true,
+                stateless: Some(true),
                 ..Default::default()
             },
             // The flags of the README.
             Workers::Openai => pb::VersionPolicy {
                 slots: plan.slots,
-                stateless: true,
+                stateless: Some(true),
                 api: "openai".to_owned(),
                 models: vec!["auto".to_owned()],
                 ..Default::default()

@@ -214,15 +214,7 @@ mod tests {
     use tonic::Code;
 
     fn key(kind: KeyKind) -> Key {
-        Key {
-            id: KeyId::from_random([3; 16]),
-            hash: [0; 32],
-            kind,
-            subject: String::new(),
-            expires_unix: None,
-            revoked: false,
-            actor: String::new(),
-        }
+        Key::new(KeyId::from_random([3; 16]), kind, [0; 32], String::new())
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The admin request behind `pontoon calls` and the console's lists of calls: merges the recent calls of all nodes (O-CAL-1).
 
-use super::{Context, status, versions, view};
+use super::{Context, lookup, status, view};
 use futures::FutureExt as _;
 use pontoon_health::{RECENT_CALLS_LISTED_MAX as LISTED_MAX, call_id, merge_rejections};
 use pontoon_proto::admin as pb;
@@ -95,7 +95,7 @@ impl Context {
                 .into();
         }
         if !request.function.is_empty() {
-            let function = versions::function_named(&self.catalog(), &request.function)?;
+            let function = lookup::function_named(&self.catalog(), &request.function)?;
             let function = function.ok_or_else(|| {
                 Status::not_found(format!(
                     "there is no function {:?}: see `pontoon function list`",

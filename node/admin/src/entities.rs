@@ -1,12 +1,10 @@
 //! Admin requests that suspend, rename or delete tenants, functions and versions.
 
 use super::access::Caller;
-use super::read::parse;
 use super::write::unknown;
 use super::{Context, view};
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::FunctionId;
-use pontoon_raft::catalog::command::{Command, Entity, Setting};
+use pontoon_raft::catalog::command::{Command, Entity};
 use tonic::{Response, Status};
 
 impl Context {
@@ -16,9 +14,9 @@ impl Context {
         request: pb::SetTenantSuspendedRequest,
     ) -> Result<Response<pb::Tenant>, Status> {
         let id = self.tenant_named(&request.tenant)?;
-        let command = Command::Set {
-            setting: Setting::Suspended(id),
-            value: u64::from(request.suspended),
+        let command = Command::SetSuspended {
+            tenant: id,
+            suspended: request.suspended,
             actor: caller.actor.clone(),
         };
         let written = self.write_or_check(&caller, command, &request.tenant, request.dry_run);
@@ -45,7 +43,7 @@ impl Context {
         caller: Caller,
         request: pb::RenameRequest,
     ) -> Result<Response<pb::Function>, Status> {
-        let id: FunctionId = parse("id", &request.id)?;
+        let id = self.function_id("id", &request.id)?;
         let command = Command::Rename {
             entity: Entity::Function(id),
             name: request.name,
@@ -80,7 +78,7 @@ impl Context {
         caller: Caller,
         request: pb::DeleteRequest,
     ) -> Result<Response<pb::Function>, Status> {
-        let id: FunctionId = parse("id", &request.id)?;
+        let id = self.function_id("id", &request.id)?;
         let catalog = self.catalog();
         let function = catalog.function(id);
         let function = function.ok_or_else(|| unknown("function", &request.id))?;

@@ -1,7 +1,6 @@
 //! Sets the limits of tenants and their users, and reports the usage of tenants and versions.
 
 use super::access::Caller;
-use super::version_settings::limit_change;
 
 use super::write::{Written, atomic, unknown};
 use super::{Context, view};
@@ -9,8 +8,35 @@ use pontoon_health::Counted;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{TenantId, VersionId};
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{Command, Limited, Tenant, UserLimitChange, Version};
+use pontoon_raft::catalog::command::{
+    Command, LimitChange, Limited, Tenant, UserLimitChange, Version,
+};
 use tonic::{Response, Status};
+
+/// Converts a change to the catalog's form, in which rates are whole numbers per 1,000 seconds.
+pub(super) fn limit_change(asked: pb::LimitChange) -> Result<LimitChange, Status> {
+    if asked == pb::LimitChange::default() {
+        return Err(Status::invalid_argument(
+            "no limit to set: give at least one of sessions_max, rate and burst; 0 means no limit",
+        ));
+    }
+    let per_1000s = match asked.rate {
+        None => None,
+        Some(rate) if rate == 0.0 || (0.001..=1e6).contains(&rate) => {
+            Some((rate * 1000.0).round() as u64)
+        }
+        Some(rate) => {
+            return Err(Status::invalid_argument(format!(
+                "rate is {rate}: give 0.001 to 1000000 new sessions per second, or 0 for no limit"
+            )));
+        }
+    };
+    Ok(LimitChange {
+        sessions: asked.sessions_max,
+        per_1000s,
+        burst: asked.burst,
+    })
+}
 
 /// One value of a [`UserLimitChange`].
 fn replacement(value: Option<u64>, inherits: bool) -> Result<Option<Option<u64>>, Status> {
@@ -53,16 +79,6 @@ impl Context {
             .write_or_check(&caller, command, &id.to_string(), request.dry_run)
             .await?;
         self.tenant_written(written, id)
-    }
-
-    /// A tenant by its id or name. The id wins, because a name may equal another tenant's id.
-    pub(super) fn tenant_named(&self, name: &str) -> Result<TenantId, Status> {
-        let catalog = self.catalog();
-        let by_id = name.parse().ok().and_then(|id| catalog.tenant(id));
-        let known = by_id.or_else(|| catalog.tenant_by_name(name));
-        known
-            .map(|tenant| tenant.id)
-            .ok_or_else(|| unknown("tenant", &format!("{name:?}")))
     }
 
     /// The response to a change of this tenant.
@@ -112,5 +128,31 @@ impl Context {
     /// The number of sessions and stateless calls.
     fn count(&self, of: Limited) -> u64 {
         self.cluster.count_sessions(of) + self.activity.calls.total(of.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rate(rate: f64) -> Result<Option<u64>, Status> {
+        let asked = pb::LimitChange {
+            rate: Some(rate),
+            ..pb::LimitChange::default()
+        };
+        limit_change(asked).map(|change| change.per_1000s)
+    }
+
+    #[test]
+    fn c_err_8_rates_are_stored_in_thousandths_and_invalid_ones_are_rejected() {
+        for (asked, kept) in [(0.0, 0), (0.001, 1), (2.5, 2_500), (1e6, 1_000_000_000)] {
+            assert_eq!(rate(asked).unwrap(), Some(kept), "{asked}");
+        }
+        for wrong in [-1.0, 0.0001, 1e7, f64::NAN, f64::INFINITY] {
+            let status = rate(wrong).unwrap_err();
+            assert!(status.message().contains("0 for no limit"), "{status}");
+        }
+        let nothing = limit_change(pb::LimitChange::default()).unwrap_err();
+        assert!(nothing.message().contains("sessions_max"), "{nothing}");
     }
 }

@@ -2,7 +2,7 @@
 //! tokens (C-TOK-4).
 
 use super::access::{Caller, bearer};
-use super::write::check_subject;
+use super::keys::check_subject;
 use super::{Context, GROUP_WAIT, socket};
 use pontoon_auth::{
     LIFETIME_DEFAULT, LIFETIME_MAX, LinkBase, NODE_KEY_HASH, SUBJECT_MAX, SessionToken,
@@ -50,9 +50,7 @@ impl Context {
         let now = clock::unix_seconds();
         let caller = match (&admin, key) {
             (Some(admin), _) => admin.clone(),
-            (None, Some(key)) if key.is_valid(now) && catalog.may_mint(key.id) => {
-                Caller::of_client_key(key)
-            }
+            (None, Some(key)) if key.is_valid(now) && key.may_mint => Caller::of_client_key(key),
             (None, _) => {
                 return Err(Status::permission_denied(
                     "links need an admin key, or a valid client key that was created with --may-mint",

@@ -4,11 +4,11 @@
 //! A page token names the last record of a page, so any node can continue a list, and a record that exists throughout appears
 //! exactly once.
 
-use super::read::{names, parse_or_none, region_name};
+use super::read::{names, region_name};
 use super::{Context, trust, view};
 use pontoon_health::Counted;
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::{FunctionId, RequestId, TenantId, WorkerId};
+use pontoon_proto::id::{RequestId, WorkerId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::directory::{Directory, Session, Worker};
 use prost::Message;
@@ -96,7 +96,9 @@ impl Context {
         &self,
         request: &pb::ListFunctionsRequest,
     ) -> Result<pb::ListFunctionsReply, Status> {
-        let tenant: Option<TenantId> = parse_or_none("tenant_id", &request.tenant_id)?;
+        let tenant = (!request.tenant_id.is_empty())
+            .then(|| self.tenant_id("tenant_id", &request.tenant_id))
+            .transpose()?;
         let catalog = self.catalog();
         let all = catalog
             .functions_after(after_id(&request.page_token)?)
@@ -113,7 +115,9 @@ impl Context {
         &self,
         request: &pb::ListVersionsRequest,
     ) -> Result<pb::ListVersionsReply, Status> {
-        let function: Option<FunctionId> = parse_or_none("function_id", &request.function_id)?;
+        let function = (!request.function_id.is_empty())
+            .then(|| self.function_id("function_id", &request.function_id))
+            .transpose()?;
         let catalog = self.catalog();
         let all = catalog
             .versions_after(after_id(&request.page_token)?)
@@ -142,8 +146,8 @@ impl Context {
         })?;
         let catalog = self.catalog();
         let all = catalog
-            .parties_after(last)
-            .map(|(party, tenant)| trust::view(&catalog, party, tenant));
+            .trusts_after(last)
+            .map(|trust| trust::view(&catalog, trust));
         let (trusts, next_page_token) = page(all, request.page_size, |last| {
             serde_json::json!([last.issuer, last.audience, last.account]).to_string()
         });

@@ -3,17 +3,17 @@
 use pontoon_auth::LinkBase;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::FunctionId;
+use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Key, KeyKind, VersionState};
-use pontoon_raft::catalog::{Catalog, KeySpec};
 
 /// The maximum number of routes in the status.
 const ROUTES_MAX: usize = 1_000;
 
 /// Rejects a new public key whose function has no stateless version. An import has no such rule, because versions come and go.
-pub(crate) fn check_stateless(catalog: &Catalog, key: &KeySpec) -> Result<(), String> {
+pub(crate) fn check_stateless(catalog: &Catalog, key: &Key) -> Result<(), String> {
     let lacks_version = |function| {
         let mut versions = catalog.versions_of(function);
-        catalog.function(function).is_some() && !versions.any(|one| catalog.stateless(one.id))
+        catalog.function(function).is_some() && !versions.any(|one| one.is_stateless())
     };
     match &key.kind {
         KeyKind::Client { functions, .. } if key.public => match functions[..] {
@@ -49,9 +49,9 @@ pub(crate) fn of_key<'a>(
 ) -> impl Iterator<Item = pb::PublicRoute> + 'a {
     let serving = catalog
         .versions_of(function)
-        .filter(|one| one.state == VersionState::Active && catalog.stateless(one.id));
-    let limits = Vec::from_iter(serving.map(|one| catalog.per_user(one.id)));
-    let rules = catalog.allowed(key.id).iter();
+        .filter(|one| one.state == VersionState::Active && one.is_stateless());
+    let limits = Vec::from_iter(serving.map(|one| one.per_user));
+    let rules = key.allow.iter();
     let rules = rules.filter_map(|rule| rule.split_once(' '));
     rules.map(move |(method, path)| pb::PublicRoute {
         key_id: key.id.to_string(),

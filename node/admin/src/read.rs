@@ -36,6 +36,7 @@ impl Context {
         let mut cluster = pb::Cluster {
             id: hex::encode(shown(&me.cluster)),
             answered_by: me.name.clone(),
+            reads_patches: true,
             format: u32::from(catalog.format()),
             regions: catalog
                 .regions()

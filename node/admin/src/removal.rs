@@ -3,10 +3,10 @@
 use super::Context;
 use super::access::Caller;
 use super::read::region_name;
+use crate::region_policy::Regions;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::GroupId;
 use pontoon_proto::peer::node_state::Stage;
-use pontoon_raft::catalog::Regions;
 use pontoon_raft::catalog::command::{Command, Node, Region};
 use pontoon_raft::tolerance;
 use tonic::{Response, Status};
@@ -130,7 +130,7 @@ impl Context {
     fn version_notes(&self, region: &Region) -> Vec<String> {
         let catalog = self.catalog();
         let notes = catalog.versions().filter_map(|version| {
-            let Regions::Only(mut names) = catalog.version_spec(version).regions else {
+            let Regions::Only(mut names) = Regions::of(&catalog, version) else {
                 return None;
             };
             names.retain(|name| catalog.region_by_name(name).is_some());

@@ -1,7 +1,6 @@
 //! Admin requests that change routing: the weights of a function's versions, and its aliases and shares.
 
 use super::access::Caller;
-use super::read::parse;
 use super::write::{Written, unknown};
 use super::{Context, view};
 use pontoon_proto::admin as pb;
@@ -16,7 +15,7 @@ impl Context {
         caller: Caller,
         request: pb::SetWeightsRequest,
     ) -> Result<Response<pb::Function>, Status> {
-        let id: FunctionId = parse("function_id", &request.function_id)?;
+        let id = self.function_id("function_id", &request.function_id)?;
         let catalog = self.catalog();
         let weights = request.weights.iter().map(|one| {
             let version = catalog
@@ -38,7 +37,7 @@ impl Context {
         caller: Caller,
         request: pb::SetShareRequest,
     ) -> Result<Response<pb::Function>, Status> {
-        let id: FunctionId = parse("function_id", &request.function_id)?;
+        let id = self.function_id("function_id", &request.function_id)?;
         let command = Command::SetShare {
             function: id,
             tenant: self.tenant_named(&request.tenant)?,
@@ -54,7 +53,7 @@ impl Context {
         caller: Caller,
         request: pb::SetAliasRequest,
     ) -> Result<Response<pb::Function>, Status> {
-        let id: FunctionId = parse("function_id", &request.function_id)?;
+        let id = self.function_id("function_id", &request.function_id)?;
         let command = Command::SetAlias {
             function: id,
             alias: request.alias,

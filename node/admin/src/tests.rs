@@ -133,6 +133,7 @@ impl World {
                 slots: 2,
                 ..pb::VersionPolicy::default()
             }),
+            ..Default::default()
         };
         let version = root.create_version(version).await.unwrap().into_inner();
         assert_eq!(version.state, "active");

@@ -1,11 +1,12 @@
 //! Converts records of the catalog and the directories to messages of the admin API.
 
+use super::region_policy::Regions;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{NodeId, RequestId, TenantId};
+use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
     Function, Key, KeyKind, Limit, Limited, NodeStatus, Region, Tenant, Version, VersionState,
 };
-use pontoon_raft::catalog::{Catalog, KeySpec, Regions};
 use pontoon_raft::directory::command::{Credential, DrainReason, EndReason};
 use pontoon_raft::directory::{Directory, Session, State, Worker};
 use pontoon_raft::member::{Survive, TimingProfile};
@@ -101,11 +102,7 @@ fn limit(limit: Limit) -> pb::Limit {
 
 /// A key, without its hash.
 pub(super) fn key(catalog: &Catalog, key: &Key) -> pb::Key {
-    key_spec(catalog, catalog.key_spec(key), &key.actor)
-}
-
-/// The same for a key that `actor` has created, and that the replica may not have yet.
-pub(super) fn key_spec(catalog: &Catalog, key: KeySpec, actor: &str) -> pb::Key {
+    let actor = &*key.actor;
     let creator = actor.strip_prefix("key ");
     let creator = creator.and_then(|id| catalog.key(id.parse().ok()?));
     let creator = creator
@@ -116,20 +113,20 @@ pub(super) fn key_spec(catalog: &Catalog, key: KeySpec, actor: &str) -> pb::Key 
         tenant.map_or_else(String::new, |tenant| tenant.name.clone())
     };
     let mut view = pb::Key {
-        created_unix: key.created_unix,
-        used_unix: catalog.key_times(key.id).used,
+        created_unix: key.times.created,
+        used_unix: key.times.used,
         created_by: creator.map_or(actor, String::as_str).to_owned(),
         id: key.id.to_string(),
-        subject: key.subject,
+        subject: key.subject.clone(),
         expires_unix: key.expires_unix.unwrap_or(0),
         revoked: key.revoked,
         one_session: key.one_session,
         may_mint: key.may_mint,
-        user_header: key.user_header,
+        user_header: key.user_header.as_deref().unwrap_or_default().to_owned(),
         public: key.public,
-        allow: key.allow,
+        allow: key.allow.clone(),
         manage: matches!(key.kind, KeyKind::Client { .. }) && !key.no_manage,
-        keeps_calls: key.revoked && catalog.aborted_at(key.id).is_none(),
+        keeps_calls: key.revoked && key.aborted_at.is_none(),
         ..pb::Key::default()
     };
     match &key.kind {
@@ -182,9 +179,8 @@ pub(super) fn version(
     sessions_now: u64,
     waiting: u64,
 ) -> pb::Version {
-    let spec = catalog.version_spec(version);
-    let policy = super::version_settings::to_message(&spec);
-    let (spill, regions) = match spec.regions {
+    let policy = super::version_settings::to_message(version);
+    let (spill, regions) = match Regions::of(catalog, version) {
         Regions::Any => ("any", Vec::new()),
         Regions::Home => ("home", Vec::new()),
         Regions::Only(names) => ("only", names),
@@ -198,13 +194,14 @@ pub(super) fn version(
             VersionState::Inactive => "inactive",
         }
         .into(),
-        limit: Some(limit(spec.limit)),
+        limit: Some(limit(version.limit)),
         sessions_now,
         weight: catalog.weight(version.function, version.id),
         spill: spill.into(),
         regions,
         waiting,
-        name: spec.name.unwrap_or_default(),
+        name: version.name.as_deref().unwrap_or_default().to_owned(),
+        copied_from: String::new(),
         remembered_models: catalog
             .models(version.id)
             .into_iter()
@@ -235,10 +232,7 @@ pub(super) fn worker(
         .map(|one| drain_reason(*one))
         .collect();
     let contact = directory.contact(worker.id);
-    let host = directory
-        .sidecar_host(worker.id)
-        .cloned()
-        .unwrap_or_default();
+    let host = worker.host.as_deref().cloned().unwrap_or_default();
     let models = catalog
         .models(worker.version)
         .and_then(|models| models.list(worker.id)?.as_deref())

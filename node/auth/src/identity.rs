@@ -12,7 +12,7 @@ use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{FunctionId, KeyId, RequestId, TenantId, VersionId};
 use pontoon_proto::key;
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{Key, KeyKind, Role, SigningKeys, TrustRules};
+use pontoon_raft::catalog::command::{Key, KeyKind, Role, SigningKeys, Trust};
 use pontoon_raft::directory::command::{self as directory, Owner};
 use std::sync::Arc;
 
@@ -46,10 +46,10 @@ pub enum SessionScope {
 enum Credential {
     /// A key of the catalog.
     Key(Arc<Key>, KeyUser),
-    /// A credential that a trust of the tenant accepts, with its subject and the rules of the trust.
-    Token(Arc<str>, Arc<TrustRules>),
+    /// A credential that a trust of the tenant accepts, with its subject and that trust.
+    Token(Arc<str>, Arc<Trust>),
     /// A credential that the external authority has approved for some versions of the called function.
-    Approved(Arc<Approval>, Arc<TrustRules>),
+    Approved(Arc<Approval>, Arc<Trust>),
     /// A session token, with the identity of the key that has minted it.
     Session(Arc<SessionToken>, Owner),
     /// The record of one that another process of this node has accepted. It permits nothing.
@@ -82,47 +82,36 @@ pub enum KeyValidation {
 
 impl Caller {
     /// The holder of an identity provider's token that a tenant trusts.
-    pub fn with_token(
-        tenant: TenantId,
-        signer: Signer<'_>,
-        subject: &str,
-        rules: Arc<TrustRules>,
-        may_manage: bool,
-    ) -> Self {
+    pub fn with_token(signer: Signer<'_>, subject: &str, trust: Arc<Trust>) -> Self {
         // Issuers with keys of their own may share a name, and only the trust's audience tells them apart.
         let audience = match signer.keys {
             SigningKeys::Discovery => "",
             SigningKeys::Uri(_) | SigningKeys::Jwks(_) => signer.audience,
         };
         Self {
-            tenant,
+            tenant: trust.tenant,
             owner: owner(&[
                 b"token",
                 signer.issuer.as_bytes(),
                 audience.as_bytes(),
                 subject.as_bytes(),
             ]),
-            may_manage,
-            credential: Credential::Token(subject.into(), rules),
+            may_manage: trust.manage,
+            credential: Credential::Token(subject.into(), trust),
         }
     }
 
     /// A caller that the authority has approved, and whose account a tenant trusts.
-    pub fn approved(
-        tenant: TenantId,
-        approval: Arc<Approval>,
-        rules: Arc<TrustRules>,
-        may_manage: bool,
-    ) -> Self {
+    pub fn approved(approval: Arc<Approval>, trust: Arc<Trust>) -> Self {
         Self {
-            tenant,
+            tenant: trust.tenant,
             owner: owner(&[
                 b"account",
                 approval.account.as_bytes(),
                 approval.subject.as_bytes(),
             ]),
-            may_manage,
-            credential: Credential::Approved(approval, rules),
+            may_manage: trust.manage,
+            credential: Credential::Approved(approval, trust),
         }
     }
 
@@ -152,9 +141,9 @@ impl Caller {
         {
             return reject("the function of this session token was deleted");
         }
-        let tenant = match key.map(|key| (key.id, &key.kind)) {
-            Some((id, KeyKind::Client { tenant, functions }))
-                if catalog.may_mint(id) && covers(functions, token.function) =>
+        let tenant = match key.map(|key| (key.may_mint, &key.kind)) {
+            Some((true, KeyKind::Client { tenant, functions }))
+                if covers(functions, token.function) =>
             {
                 *tenant
             }
@@ -190,8 +179,8 @@ impl Caller {
     }
 
     /// The caller of a request that matches a public key; `None` if that is no longer valid.
-    pub fn stranger(catalog: &Catalog, key: &Arc<Key>, unix_now: u64) -> Option<Self> {
-        match validate_known(catalog, key, unix_now) {
+    pub fn stranger(key: &Arc<Key>, unix_now: u64) -> Option<Self> {
+        match validate_known(key, unix_now) {
             KeyValidation::Caller(caller) => Some(Self {
                 // Strangers share nothing with a key that has the same subject.
                 owner: owner(&[b"public", &caller.owner.0]),
@@ -257,9 +246,7 @@ impl Caller {
                 KeyKind::Client { functions, .. } => Some(functions),
                 KeyKind::Worker { .. } | KeyKind::Admin(_) => None,
             },
-            Credential::Token(_, rules) | Credential::Approved(_, rules) => {
-                Some(&rules.restrictions.functions)
-            }
+            Credential::Token(_, trust) | Credential::Approved(_, trust) => Some(&trust.functions),
             Credential::Session(token, _) => Some(std::slice::from_ref(&token.function)),
             Credential::Recorded(_) => None,
         }
@@ -288,16 +275,11 @@ impl Caller {
     }
 
     /// The id prefix of the session that all calls with this key share; `None` unless the key has a single session.
-    pub fn shares(
-        &self,
-        catalog: &Catalog,
-        function: FunctionId,
-        version: Option<VersionId>,
-    ) -> Option<[u8; 6]> {
+    pub fn shares(&self, function: FunctionId, version: Option<VersionId>) -> Option<[u8; 6]> {
         let Credential::Key(key, _) = &self.credential else {
             return None;
         };
-        if !catalog.one_session(key.id) {
+        if !key.one_session {
             return None;
         }
         let mut hash = Context::new(&SHA256);
@@ -404,7 +386,7 @@ pub fn validate_key(catalog: &Catalog, credential: &str, unix_now: u64) -> KeyVa
     }
     match catalog.key_by_hash(&key::hash(credential)) {
         None => KeyValidation::Unknown,
-        Some(key) => validate_known(catalog, key, unix_now),
+        Some(key) => validate_known(key, unix_now),
     }
 }
 
@@ -440,7 +422,7 @@ fn covers(scope: &[FunctionId], function: FunctionId) -> bool {
     scope.is_empty() || scope.contains(&function)
 }
 
-fn validate_known(catalog: &Catalog, key: &Arc<Key>, unix_now: u64) -> KeyValidation {
+fn validate_known(key: &Arc<Key>, unix_now: u64) -> KeyValidation {
     let reject = |rejected: Rejected| KeyValidation::Rejected(rejected.of(Holder::of_key(key)));
     if key.revoked {
         return reject(Rejected::invalid("revoked key"));
@@ -452,12 +434,11 @@ fn validate_known(catalog: &Catalog, key: &Arc<Key>, unix_now: u64) -> KeyValida
         KeyKind::Client { tenant, .. } => KeyValidation::Caller(Caller {
             tenant: *tenant,
             owner: key_owner(key),
-            may_manage: catalog.key_may_manage(key.id),
+            may_manage: !key.no_manage,
             credential: Credential::Key(
                 key.clone(),
-                catalog
-                    .user_header(key.id)
-                    .cloned()
+                key.user_header
+                    .clone()
                     .map_or(KeyUser::Holder, KeyUser::InHeader),
             ),
         }),
@@ -478,13 +459,8 @@ mod tests {
 
     fn a_key(kind: KeyKind) -> Key {
         Key {
-            id: KeyId::from_random([2; 16]),
-            hash: [0; 32],
-            kind,
             subject: "alice".into(),
-            expires_unix: None,
-            revoked: false,
-            actor: "test".into(),
+            ..Key::new(KeyId::from_random([2; 16]), kind, [0; 32], "test".into())
         }
     }
 
@@ -518,20 +494,17 @@ mod tests {
             revoked: true,
             ..client(vec![])
         };
-        assert_eq!(
-            validate_known(&Catalog::new(), &revoked.into(), 0),
-            refused("revoked key")
-        );
+        assert_eq!(validate_known(&revoked.into(), 0), refused("revoked key"));
         let ends = Key {
             expires_unix: Some(100),
             ..client(vec![])
         };
         assert_eq!(
-            validate_known(&Catalog::new(), &ends.clone().into(), 100),
+            validate_known(&ends.clone().into(), 100),
             refused(EXPIRED_KEY)
         );
         assert!(matches!(
-            validate_known(&Catalog::new(), &ends.into(), 99),
+            validate_known(&ends.into(), 99),
             KeyValidation::Caller(_)
         ));
     }
@@ -543,30 +516,22 @@ mod tests {
             Rejected::because(Fault::NotAuthorized, "not a client key").of(holder),
         );
         assert_eq!(
-            validate_known(
-                &Catalog::new(),
-                &a_key(KeyKind::Admin(Role::Admin)).into(),
-                0
-            ),
+            validate_known(&a_key(KeyKind::Admin(Role::Admin)).into(), 0),
             refused
         );
         let worker = a_key(KeyKind::Worker {
             tenant: tenant(),
             version: VersionId::from_random([4; 16]),
         });
-        assert_eq!(validate_known(&Catalog::new(), &worker.into(), 0), refused);
+        assert_eq!(validate_known(&worker.into(), 0), refused);
 
         let one = FunctionId::from_random([5; 16]);
         let other = FunctionId::from_random([6; 16]);
-        let KeyValidation::Caller(scoped) =
-            validate_known(&Catalog::new(), &client(vec![one]).into(), 0)
-        else {
+        let KeyValidation::Caller(scoped) = validate_known(&client(vec![one]).into(), 0) else {
             panic!("a client key is a caller");
         };
         assert!(scoped.may_invoke(one) && !scoped.may_invoke(other));
-        let KeyValidation::Caller(free) =
-            validate_known(&Catalog::new(), &client(vec![]).into(), 0)
-        else {
+        let KeyValidation::Caller(free) = validate_known(&client(vec![]).into(), 0) else {
             panic!("a client key is a caller");
         };
         assert!(free.may_invoke(other));

@@ -56,9 +56,7 @@ pub enum TenantVerb {
     },
     /// Accepts tokens from an identity provider, or keys of an external authority, for a tenant's calls.
     ///
-    /// Repeated with --subject, --claim or --function, the command replaces all of the trust's restrictions;
-    /// without any of them, it keeps them. The source of the signing keys changes only with --jwks-uri or
-    /// --jwks-file, and management only with --manage or --manage=off.
+    /// For an existing trust, each flag replaces only its own setting, and the others are kept. --clear removes a restriction.
     Trust(NewTrust),
     /// Removes a trust that `trust` added. Calls in flight continue.
     Distrust(Trust),
@@ -106,6 +104,9 @@ pub struct NewTrust {
     /// Function that callers may invoke; can be repeated [default: all that the tenant may call].
     #[arg(long, value_name = "NAME|UUID", value_parser = NonEmptyStringValueParser::new())]
     pub function: Vec<String>,
+    /// Remove this restriction from an existing trust; can be repeated.
+    #[arg(long, value_name = "RESTRICTION", value_delimiter = ',', value_parser = ["subjects", "claims", "functions"])]
+    pub clear: Vec<String>,
     /// URL of the issuer's JWK Set, for an issuer without public discovery.
     #[arg(long, value_name = "URL", conflicts_with_all = ["account", "jwks_file"], value_parser = NonEmptyStringValueParser::new())]
     pub jwks_uri: Option<String>,

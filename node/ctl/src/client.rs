@@ -59,6 +59,25 @@ pub(super) async fn connect(api: &ApiArgs) -> Result<Client, CommandError> {
 /// Connects, and fails if the cluster has a format from before the last release (O-UPG-1b). Its nodes would ignore some of the
 /// requested settings or access restrictions.
 pub(super) async fn connect_for_write(api: &ApiArgs) -> Result<Client, CommandError> {
+    Ok(connect_to_served(api).await?.0)
+}
+
+/// As [`connect_for_write`], and fails at a node that would give omitted settings unsafe defaults, or ignore a patch (O-SET-4).
+pub(super) async fn connect_for_patch(api: &ApiArgs) -> Result<Client, CommandError> {
+    let (client, cluster) = connect_to_served(api).await?;
+    let text = format!(
+        "nothing was changed, because node {} is older than this command line: upgrade it, or use the command line of its release",
+        cluster.answered_by
+    );
+    cluster
+        .reads_patches
+        .then_some(client)
+        .ok_or_else(|| CommandError::new(Code::Other, text))
+}
+
+async fn connect_to_served(
+    api: &ApiArgs,
+) -> Result<(Client, pontoon_proto::admin::Cluster), CommandError> {
     let mut client = connect(api).await?;
     let cluster = client.get_cluster(GetClusterRequest {}).await;
     let cluster = cluster
@@ -67,7 +86,7 @@ pub(super) async fn connect_for_write(api: &ApiArgs) -> Result<Client, CommandEr
     // A node itself waits for a format that is about to rise.
     let coming = (!cluster.upgrade_waits).then_some(cluster.format_supported);
     if cluster.format.max(coming.unwrap_or(0)) >= u32::from(MIN_SERVED_FORMAT) {
-        return Ok(client);
+        return Ok((client, cluster));
     }
     let text = format!(
         "nothing was changed, because the cluster has stored format {}, and this release needs format {MIN_SERVED_FORMAT}: upgrade all \

@@ -3,7 +3,7 @@
 use super::nouns::{ApiArgs, Named, Rename};
 use super::reply::{CommandResult, FUNCTION, TENANT, into_reply, note, note_dry_run};
 use super::table::show;
-use super::version_flags::VERSION;
+use super::version_flags::columns;
 use super::{client, names, unchanged};
 use pontoon_proto::admin as pb;
 
@@ -77,5 +77,5 @@ pub(super) async fn delete_version(id: String, dry_run: bool, api: ApiArgs) -> C
     let request = pb::DeleteRequest { id, dry_run };
     let version = into_reply(&api, client.delete_version(request).await)?;
     note_dry_run(dry_run, "delete this version");
-    Ok(show(api.output, &version, VERSION))
+    Ok(show(api.output, &version, &columns()))
 }

@@ -47,7 +47,6 @@ mod publish;
 mod reload;
 mod renew;
 mod reply;
-mod rollout;
 mod routes;
 mod sessions;
 mod status;

@@ -4,7 +4,7 @@ use super::client;
 use super::nouns::{ApiArgs, SetVersion, VersionState};
 use super::reply::{CommandResult, into_reply, note, note_dry_run};
 use super::table::show;
-use super::version_flags::{VERSION, value_name};
+use super::version_flags::{columns, value_name};
 use super::{limits, routes, unchanged};
 use pontoon_proto::admin as pb;
 
@@ -33,9 +33,10 @@ pub(super) async fn set(options: SetVersion) -> CommandResult {
         spill,
         regions,
         dry_run,
-        ..mutable.request()
+        policy: Some(mutable.0),
+        ..Default::default()
     };
-    let mut client = client::connect_for_write(&api).await?;
+    let mut client = client::connect_for_patch(&api).await?;
     let unchanged = match state {
         Some(VersionState::Inactive) => unchanged::deactivate(&mut client, &request.id).await,
         _ => None,
@@ -46,7 +47,7 @@ pub(super) async fn set(options: SetVersion) -> CommandResult {
         routes::note_unweighted(&api, &mut client, &version).await?;
     }
     note_dry_run(dry_run, "change this version");
-    Ok(show(api.output, &version, VERSION))
+    Ok(show(api.output, &version, &columns()))
 }
 
 /// `pontoon version forget-model`.
@@ -55,5 +56,5 @@ pub(super) async fn forget_model(request: pb::ForgetModelRequest, api: ApiArgs) 
     let mut client = client::connect_for_write(&api).await?;
     let version = into_reply(&api, client.forget_model(request).await)?;
     note_dry_run(dry_run, "forget this model");
-    Ok(show(api.output, &version, VERSION))
+    Ok(show(api.output, &version, &columns()))
 }

@@ -13,13 +13,6 @@ use pontoon_net::text::shell_word;
 use pontoon_proto::admin as pb;
 use serde::Serialize;
 use std::path::Path;
-use std::time::Duration;
-
-/// The `--queue` of a new version with `--api openai`: one response may take minutes.
-const LLM_QUEUE: Duration = Duration::from_secs(600);
-
-/// That of one with sessions. It outlasts an abandoned session, which keeps its slot for `--idle` and `--window`.
-const SESSION_QUEUE: Duration = Duration::from_secs(120);
 
 /// The output of `-o json`. A secret is null unless this run has created it.
 #[derive(Serialize)]
@@ -32,9 +25,8 @@ struct Published {
 }
 
 pub(super) async fn run(options: Publish) -> CommandResult {
-    options.policy.check()?;
     let api = &options.api;
-    let client = &mut client::connect_for_write(api).await?;
+    let client = &mut client::connect_for_patch(api).await?;
     let entrance = PublicEndpoints::of(api, client, options.region.as_deref()).await?;
 
     let tenant = ensure::tenant(api, client, &options.tenant).await?;
@@ -94,24 +86,12 @@ async fn version(
     let mut versions = into_reply(api, pages::versions(client, request).await)?;
     if versions.is_empty() {
         let id = pontoon_schema::derived_id(&["version", &function.id]).to_string();
-        let mut policy = policy.clone();
-        policy
-            .mutable
-            .grace
-            .get_or_insert(pontoon_schema::PUBLISHED_GRACE);
-        let is_default = policy.mutable.wait.or(policy.mutable.queue).is_none();
-        let queue = match policy.api {
-            Some(_) => Some(LLM_QUEUE),
-            None => (!policy.stateless).then_some(SESSION_QUEUE),
-        };
-        if is_default {
-            policy.mutable.queue = queue;
-        }
         let request = pb::CreateVersionRequest {
             function_id: function.id.clone(),
             id,
             name: "v1".to_owned(),
-            policy: Some(policy.safe_message()),
+            policy: Some(policy.0.clone()),
+            ..Default::default()
         };
         return into_reply(api, client.create_version(request).await);
     }
@@ -167,6 +147,7 @@ async fn keys(
         pb::CreateKeyRequest {
             kind: "client".into(),
             function_ids: vec![function.id.clone()],
+            no_manage: Some(false),
             ..common
         },
     ];

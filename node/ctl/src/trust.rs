@@ -41,10 +41,11 @@ const JWKS_FILE_MAX: u64 = 128 << 10;
 pub(super) async fn trust(rules: NewTrust) -> CommandResult {
     let of = &rules.of;
     let jwks = rules.jwks_file.as_deref().map(read_jwks).transpose()?;
-    let mut client = client::connect_for_write(&of.api).await?;
+    let mut client = client::connect_for_patch(&of.api).await?;
     let request = pb::SetTrustRequest {
         trusted: true,
-        manage: manage(&mut client, &rules).await?,
+        manage: rules.manage.map(Switch::is_on),
+        clear: rules.clear.clone(),
         restrictions: restrictions(&of.api, &mut client, &rules).await?,
         jwks_uri: rules.jwks_uri.clone().unwrap_or_default(),
         jwks: jwks.unwrap_or_default(),
@@ -62,21 +63,6 @@ pub(super) async fn trust(rules: NewTrust) -> CommandResult {
     }
     note_dry_run(of.dry_run, "add this trust");
     Ok(show(of.api.output, &trust, TRUST))
-}
-
-/// The request's `manage`. It is off for a new trust, which the admin API would allow to manage.
-async fn manage(client: &mut Client, rules: &NewTrust) -> Result<Option<bool>, CommandError> {
-    let api = &rules.of.api;
-    let given = rules.manage.map(Switch::is_on);
-    let trusts = into_reply(
-        api,
-        pages::trusts(client, pb::ListTrustsRequest::default()).await,
-    )?;
-    let meant = request(&rules.of);
-    let is_new = !trusts
-        .iter()
-        .any(|trust| unchanged::is_meant(trust, &meant));
-    Ok(given.or(is_new.then_some(false)))
 }
 
 /// Removes a trust.

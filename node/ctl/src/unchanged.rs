@@ -41,7 +41,7 @@ async fn tenants(client: &mut Client) -> Option<Vec<pb::Tenant>> {
 }
 
 /// Whether a request names this trust.
-pub(super) fn is_meant(trust: &pb::Trust, request: &pb::SetTrustRequest) -> bool {
+fn is_meant(trust: &pb::Trust, request: &pb::SetTrustRequest) -> bool {
     (&trust.issuer, &trust.audience, &trust.account)
         == (&request.issuer, &request.audience, &request.account)
 }

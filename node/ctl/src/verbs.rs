@@ -10,11 +10,11 @@ use super::nouns::{
 use super::pages;
 use super::public_routes;
 use super::reply::{CommandResult, FUNCTION, TENANT, into_reply, not_found, note, note_dry_run};
-use super::table::{json, list, list_short, show};
-use super::version_flags::VERSION;
+use super::table::{json, list, list_short, printable, show};
+use super::version_flags::columns;
 use super::{
-    context, debug, ensure, entities, limits, members, names, rollout, routes, sessions, trust,
-    unchanged, watch, workers,
+    context, debug, ensure, entities, limits, members, names, routes, sessions, trust, unchanged,
+    watch, workers,
 };
 use pontoon_net::{clock, random};
 use pontoon_proto::admin as pb;
@@ -277,7 +277,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
                     "only client keys call model servers: omit --manage",
                 ));
             }
-            let mut client = client::connect_for_write(&api).await?;
+            let mut client = client::connect_for_patch(&api).await?;
             let tenant = match tenant {
                 None if matches!(kind, "client" | "worker") => {
                     names::only_tenant(&api, &mut client).await?
@@ -288,7 +288,6 @@ async fn key(verb: KeyVerb) -> CommandResult {
             for name in function {
                 function_ids.push(names::function_of(&api, &mut client, &tenant, name).await?);
             }
-            let no_manage = kind == "client" && !manage && !public;
             let request = pb::CreateKeyRequest {
                 kind: kind.into(),
                 tenant_id: tenant,
@@ -303,7 +302,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
                 may_mint,
                 user_header: user_header.unwrap_or_default(),
                 allow,
-                no_manage,
+                no_manage: manage.then_some(false),
                 public,
             };
             let reply = into_reply(&api, client.create_key(request).await)?;
@@ -441,16 +440,26 @@ async fn version(verb: VersionVerb) -> CommandResult {
             policy,
             api,
         } => {
-            let mut client = client::connect_for_write(&api).await?;
-            let function_id = names::function(&api, &mut client, function).await?;
+            let mut client = client::connect_for_patch(&api).await?;
             let request = pb::CreateVersionRequest {
-                function_id,
+                function_id: names::function(&api, &mut client, function).await?,
                 id: id.unwrap_or_default(),
                 name: name.unwrap_or_default(),
-                policy: None,
+                policy: Some(policy.0),
+                from_newest: from.is_none(),
+                from: from
+                    .clone()
+                    .filter(|from| from != "none")
+                    .unwrap_or_default(),
             };
-            let version = rollout::create(&api, &mut client, request, &policy, from).await?;
-            Ok(show(api.output, &version, VERSION))
+            let version = into_reply(&api, client.create_version(request).await)?;
+            if from.is_none() && !version.copied_from.is_empty() {
+                let source = printable(&version.copied_from);
+                note(&format!(
+                    "copying the settings of version {source}; --from none starts from the defaults"
+                ));
+            }
+            Ok(show(api.output, &version, &columns()))
         }
         VersionVerb::List {
             function,
@@ -464,7 +473,7 @@ async fn version(verb: VersionVerb) -> CommandResult {
                 ..Default::default()
             };
             let reply = into_reply(&api, pages::versions(&mut client, request).await)?;
-            Ok(list_short(api.output, &reply, VERSION_SHORT, VERSION))
+            Ok(list_short(api.output, &reply, VERSION_SHORT, &columns()))
         }
         VersionVerb::Set(options) => super::policy::set(options).await,
         VersionVerb::ForgetModel {

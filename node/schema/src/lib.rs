@@ -4,5 +4,6 @@ pub mod delegation;
 pub mod node_config;
 mod records;
 pub mod user_limits;
+pub mod version_settings;
 
-pub use records::{CATALOG_FILE_MAX, EXPORT_MAX, PUBLISHED_GRACE, derived_id};
+pub use records::{CATALOG_FILE_MAX, EXPORT_MAX, derived_id};

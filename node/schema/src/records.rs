@@ -1,8 +1,7 @@
-//! The limits, defaults and ids of catalog records that commands and nodes must agree on.
+//! The limits and ids of catalog records that commands and nodes must agree on.
 
 use pontoon_proto::id::FunctionId;
 use pontoon_proto::key;
-use std::time::Duration;
 use uuid::Uuid;
 
 /// The maximum size of a catalog file: about 200,000 keys.
@@ -10,9 +9,6 @@ pub const CATALOG_FILE_MAX: usize = 32 << 20;
 
 /// The maximum size of an export, in bytes: a key takes 300, so about 800,000 keys.
 pub const EXPORT_MAX: usize = 256 << 20;
-
-/// The default grace period of `publish` and of catalog files. That of `version create` is shorter.
-pub const PUBLISHED_GRACE: Duration = Duration::from_secs(60);
 
 /// A UUID that depends only on `parts`.
 pub fn derived_id(parts: &[&str]) -> Uuid {

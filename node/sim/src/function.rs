@@ -56,6 +56,15 @@ impl Function {
 
     /// Creates another version with its own worker key.
     pub async fn add_version(&self, cluster: &Cluster, policy: &[&str]) -> Function {
+        // The tests' limits are for NVCF's times, which are shorter than the defaults.
+        let lacks = |flags: &[&str]| {
+            !policy
+                .iter()
+                .any(|word| flags.iter().any(|flag| word.starts_with(flag)))
+        };
+        let mut policy = policy.to_vec();
+        policy.extend(lacks(&["--grace"]).then_some("--grace=9s"));
+        policy.extend(lacks(&["--wait", "--queue", "--api"]).then_some("--wait=30s"));
         let create = [
             &[
                 "version",
@@ -65,7 +74,7 @@ impl Function {
                 "--function",
                 &self.function,
             ],
-            policy,
+            &policy[..],
         ]
         .concat();
         let version = text(&cluster.admin(&create).await["id"]);

@@ -30,7 +30,7 @@ pub use function::Function;
 pub use log::current_log;
 pub use machine::{Exit, Machine, Process};
 pub use network::{Cut, Firewall, Network, TcpConnection, Traffic};
-pub use node::{Node, WrapTransport};
+pub use node::{ADMIN_TOKEN, Node, WrapTransport};
 pub use sidecar::Sidecar;
 pub use sim::{Sim, run, simulate};
 pub use websocket::WebSocket;

@@ -29,7 +29,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 use tokio::time::sleep;
 
-const ADMIN_TOKEN: &str = "an-admin-token-for-tests-only";
+/// The bootstrap token of every simulated cluster.
+pub const ADMIN_TOKEN: &str = "an-admin-token-for-tests-only";
 const JOIN_TOKEN: &str = "a join token for tests only";
 
 /// The listeners, with their ports.

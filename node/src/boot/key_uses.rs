@@ -64,5 +64,5 @@ async fn record(cluster: &Cluster, uses: &KeyUses) {
 }
 
 fn is_due(catalog: &Catalog, key: KeyId, now: u64) -> bool {
-    now >= catalog.key_times(key).used + COARSE
+    now >= catalog.key(key).map_or(0, |key| key.times.used) + COARSE
 }

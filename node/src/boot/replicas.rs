@@ -71,11 +71,9 @@ impl Replicas {
             tenant,
             function: found.function,
             version,
-            slots: found.policy.slots,
-            stateless: catalog.stateless(version),
-            is_openai: catalog
-                .interface(version)
-                .is_some_and(|interface| interface.api.is_some()),
+            slots: found.slots,
+            stateless: found.is_stateless(),
+            is_openai: found.is_openai(),
             key: key.id,
             key_valid,
             key_expired: !key_valid && !key.revoked,
@@ -138,7 +136,12 @@ impl Directories for Replicas {
 
     fn is_cut_off(&self, key: KeyId) -> bool {
         // A time in the future comes from a wrong clock, which must not delay the cut.
-        let aborted_at = self.cluster.catalog().state().aborted_at(key);
+        let aborted_at = self
+            .cluster
+            .catalog()
+            .state()
+            .key(key)
+            .and_then(|key| key.aborted_at);
         aborted_at.is_some_and(|at| at.abs_diff(clock::unix_ms()) >= REKEY_TIMEOUT_MS)
     }
 
@@ -150,19 +153,16 @@ impl Directories for Replicas {
         self.cluster.catalog().state().protect(version)
     }
 
+    fn has_whole_records(&self) -> bool {
+        self.cluster.catalog().state().has_whole_records()
+    }
+
     fn per_user(&self, version: VersionId) -> Option<u32> {
         self.cluster.catalog().state().per_user(version)
     }
 
     fn slots(&self, version: VersionId) -> Option<u32> {
-        Some(
-            self.cluster
-                .catalog()
-                .state()
-                .version(version)?
-                .policy
-                .slots,
-        )
+        Some(self.cluster.catalog().state().version(version)?.slots)
     }
 
     fn models(&self, version: VersionId) -> Option<Arc<pontoon_raft::catalog::Models>> {

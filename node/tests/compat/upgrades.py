@@ -50,15 +50,36 @@ def roll_from_last(cluster: Cluster, features: list[Feature], new: Path) -> None
     assert_same_hashes(cluster)
 
 
+def assert_patches_withheld(cluster: Cluster, new: Path) -> None:
+    """This build's command line sends no patch to a node of the last release, which has other defaults (O-SET-4)."""
+    tenant, function = cluster.info["tenant"], cluster.info["function_id"]
+    before = cluster.admin("audit", "list")
+    for command in (
+        ["publish", "early", "--tenant", tenant],
+        ["version", "create", "--function", function],
+        ["key", "create", "--kind", "client", "--tenant", tenant],
+        ["tenant", "trust", tenant, "--account", "early"],
+    ):
+        done = cluster.try_admin(*command, binary=new)
+        assert done.returncode != 0 and "older than this command line" in done.stderr, f"{command} was not withheld: {done}"
+    assert cluster.admin("audit", "list") == before, "a withheld command has changed the catalog"
+
+
 def upgrade_and_roll_back(cluster: Cluster, features: list[Feature], new: Path) -> None:
     """The last release must start on what this build has written with default settings."""
     last = cluster.installed
+    assert_patches_withheld(cluster, new)
     roll(cluster, features, new)
+    function = cluster.admin("function", "create", "interim", "--tenant", cluster.info["tenant"], binary=new)["id"]
+    version = cluster.admin("version", "create", "--function", function, "--slots", "3", binary=new)
     tenant = cluster.admin("tenant", "list")[0]
     limit = ["tenant", "limit", tenant["name"]]
     cluster.admin(*limit, "--sessions", "1234", binary=new)
     roll(cluster, features, last)
     assert cluster.admin(*limit)["limit"]["sessions_max"] == 1234, "the rollback has lost a write"
+    assert_kept(cluster.admin("version", "list", "--function", function), [version], "version")
+    cluster.admin("version", "delete", version["id"])
+    cluster.admin("function", "delete", function)
     cluster.admin(*limit, "--sessions", str((tenant["limit"] or {}).get("sessions_max") or "none"))
 
 

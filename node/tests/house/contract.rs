@@ -39,6 +39,10 @@ const UNTESTED: &[(&str, &str)] = &[
         "Only the release check can run this platform's code: see chaos/platforms/windows_checks.py.",
     ),
     (
+        "O-SET-4",
+        "It needs the binary of 0.9.0: see node/tests/compat/upgrades.py.",
+    ),
+    (
         "O-WRN-3f",
         "No test reads `cluster health` after a node has rejected clients at its connection limit.",
     ),

@@ -82,6 +82,10 @@ fn version(cluster: &Cluster, tenant: &str, function: &str, policy: &[&str]) -> 
         function,
     ];
     arguments.extend_from_slice(policy);
+    // The tests' limits are for NVCF's grace period, which is shorter than the default.
+    if !policy.iter().any(|word| word.starts_with("--grace")) {
+        arguments.push("--grace=9s");
+    }
     let version = id(&cluster.ask(&arguments));
     let worker = key(
         cluster,

@@ -56,6 +56,9 @@ pub struct Cluster {
     /// All nodes support a newer format, and the cluster keeps the old one for a rollback: for a day, or until `FinishUpgrade`.
     #[prost(bool, tag = "13")]
     pub upgrade_waits: bool,
+    /// The responding node reads a request for a version, a key or a trust as a patch, with safe defaults. A node of 0.9.0 doesn't.
+    #[prost(bool, tag = "14")]
+    pub reads_patches: bool,
 }
 /// How clients reach a node.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1229,7 +1232,7 @@ pub struct SetTrustRequest {
     /// Validate the request, but change nothing.
     #[prost(bool, tag = "6")]
     pub dry_run: bool,
-    /// Replaces the restrictions; unset keeps them.
+    /// Each list that is not empty replaces that restriction. The others are kept.
     #[prost(message, optional, tag = "7")]
     pub restrictions: ::core::option::Option<TrustRestrictions>,
     /// The URL of a JWK Set, which replaces the source of the signing keys.
@@ -1238,9 +1241,12 @@ pub struct SetTrustRequest {
     /// The JWK Set itself, as JSON. Set at most one of `jwks_uri` and `jwks`.
     #[prost(string, tag = "9")]
     pub jwks: ::prost::alloc::string::String,
-    /// Whether its callers may use the management routes of model servers. Unset keeps that; for a new trust, it means true.
+    /// Whether its callers may use the management routes of model servers. Unset keeps that; for a new trust, it means false.
     #[prost(bool, optional, tag = "10")]
     pub manage: ::core::option::Option<bool>,
+    /// The restrictions to remove: `subjects`, `claims` or `functions`.
+    #[prost(string, repeated, tag = "11")]
+    pub clear: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Selects a page of trusts.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1293,9 +1299,9 @@ pub struct CreateKeyRequest {
     /// allows the routes of a guest, on versions with the API openai.
     #[prost(string, repeated, tag = "9")]
     pub allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// On versions with the API openai, this client key and its tokens may use only the routes of a guest.
-    #[prost(bool, tag = "10")]
-    pub no_manage: bool,
+    /// On versions with the API openai, this client key and its tokens may use only the routes of a guest; default: true.
+    #[prost(bool, optional, tag = "10")]
+    pub no_manage: ::core::option::Option<bool>,
     /// Lets this client key name its user in the request header with this name. It excludes `one_session`.
     #[prost(string, tag = "11")]
     pub user_header: ::prost::alloc::string::String,
@@ -1621,62 +1627,69 @@ pub struct ListFunctionsReply {
     #[prost(string, tag = "2")]
     pub next_page_token: ::prost::alloc::string::String,
 }
-/// Describes a new version.
+/// Describes a new version. If its id exists, the request succeeds only if it would change nothing.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateVersionRequest {
-    /// The id of its function.
+    /// The id or name of its function.
     #[prost(string, tag = "1")]
     pub function_id: ::prost::alloc::string::String,
     /// Its id; empty for a random one.
     #[prost(string, tag = "2")]
     pub id: ::prost::alloc::string::String,
-    /// Its settings; unset for the defaults.
+    /// The settings that differ from the defaults, or from those of the copied version.
     #[prost(message, optional, tag = "3")]
     pub policy: ::core::option::Option<VersionPolicy>,
     /// Its name: optional, and unique within the function.
     #[prost(string, tag = "4")]
     pub name: ::prost::alloc::string::String,
+    /// The id or name of a version of this function, whose settings, limits and regions are copied.
+    #[prost(string, tag = "5")]
+    pub from: ::prost::alloc::string::String,
+    /// Without `from`: copy the newest version that gets calls, if the function has versions.
+    #[prost(bool, tag = "6")]
+    pub from_newest: bool,
 }
-/// The settings of a version.
+/// The settings of a version. In a request it is a patch: an unset or empty field keeps the value of the version that is changed or
+/// copied, or else gets its default. A reply sets every field that applies, except for a `queue_ms` that follows `wait_ms`.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VersionPolicy {
-    /// Sessions per worker, 1..=16384; 0 is 1.
+    /// Sessions per worker, 1..=16384; default: 1.
     #[prost(uint32, tag = "1")]
     pub slots: u32,
-    /// The reconnect window: how long a session keeps its slot after its client's connection breaks, in milliseconds; unset: 30,000.
+    /// The reconnect window: how long a session keeps its slot after its client's connection breaks, in milliseconds; default: 30,000.
     #[prost(uint64, optional, tag = "2")]
     pub window_ms: ::core::option::Option<u64>,
-    /// The longest reconnect window that a client may request, in milliseconds; unset: 300,000.
+    /// The longest reconnect window that a client may request, in milliseconds; default: 300,000.
     #[prost(uint64, optional, tag = "3")]
     pub window_max_ms: ::core::option::Option<u64>,
-    /// Idle timeout: a connection without an open call leaves the session after this time; unset: 30,000.
+    /// Idle timeout: a connection without an open call leaves the session after this time; default: 30,000.
     #[prost(uint64, optional, tag = "4")]
     pub idle_ms: ::core::option::Option<u64>,
-    /// How long a new session may wait for a worker; unset: 30,000.
+    /// How long a new session may wait for a worker; default: 30,000.
     #[prost(uint64, optional, tag = "5")]
     pub wait_ms: ::core::option::Option<u64>,
     /// Whether `authorization`, the cookie and credentials in WebSocket subprotocols are forwarded to the worker.
-    #[prost(bool, tag = "6")]
-    pub forward_credentials: bool,
-    /// `connection` (default), `strict` or `never`. With `strict`, a gRPC call fails once if its connection's session has ended.
+    #[prost(bool, optional, tag = "6")]
+    pub forward_credentials: ::core::option::Option<bool>,
+    /// `strict` (default), `connection` or `never`. With `strict`, a gRPC call fails once if its connection's session has ended.
     #[prost(string, tag = "7")]
     pub pin: ::prost::alloc::string::String,
-    /// How long a session keeps its slot after its client disconnects cleanly, in milliseconds; unset: 0. After that, it
+    /// How long a session keeps its slot after its client disconnects cleanly, in milliseconds; default: 0. After that, it
     /// is preempted if another call needs the slot.
     #[prost(uint64, optional, tag = "8")]
     pub protect_ms: ::core::option::Option<u64>,
     /// The workers keep no state between calls: each call goes to a free worker, and a slot is one call in flight.
     /// Incompatible with windows, the idle timeout, protection and `pin`.
-    #[prost(bool, tag = "9")]
-    pub stateless: bool,
+    #[prost(bool, optional, tag = "9")]
+    pub stateless: ::core::option::Option<bool>,
     /// For stateless versions: calls with the same value of a request header are routed to the same worker while it has a
     /// free slot. `header:NAME` selects the header; empty: `header:x-pontoon-affinity`.
     #[prost(string, tag = "10")]
     pub affinity: ::prost::alloc::string::String,
-    /// Only the caller that opened a session may resume or end it.
-    #[prost(bool, tag = "11")]
-    pub private: bool,
-    /// How long an unreachable worker keeps its sessions and streams, in milliseconds, 5,000 to 3,600,000; unset: 9,000.
+    /// Only the caller that opened a session may resume or end it. The default is true, except with a `session_key` other than `subject`.
+    #[prost(bool, optional, tag = "11")]
+    pub private: ::core::option::Option<bool>,
+    /// How long an unreachable worker keeps its sessions and streams, in milliseconds, 5,000 to 3,600,000; default: 60,000.
     #[prost(uint64, optional, tag = "12")]
     pub grace_ms: ::core::option::Option<u64>,
     /// `openai`: requests under /v1/ are routed by their `model`. Implies `stateless`.
@@ -1693,24 +1706,25 @@ pub struct VersionPolicy {
     #[prost(string, tag = "16")]
     pub placement: ::prost::alloc::string::String,
     /// The maximum number of slots that one key, JWT subject or token subject holds; 0: no limit.
-    #[prost(uint32, tag = "17")]
-    pub per_user: u32,
+    #[prost(uint32, optional, tag = "17")]
+    pub per_user: ::core::option::Option<u32>,
     /// For stateless versions: a call that fails before its response has begun is tried once more, on another worker. It may run twice.
-    #[prost(bool, tag = "18")]
-    pub retry: bool,
-    /// Whether failing workers are ejected; unset: true.
+    #[prost(bool, optional, tag = "18")]
+    pub retry: ::core::option::Option<bool>,
+    /// Whether failing workers are ejected; default: true.
     #[prost(bool, optional, tag = "19")]
     pub eject: ::core::option::Option<bool>,
     /// With api `openai`: calls go to a worker that lists their model. `auto` alone allows all models, and other names only those.
     #[prost(string, repeated, tag = "20")]
     pub models: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// How long a call may wait while its workers are busy, in milliseconds; unset: `wait_ms`.
+    /// How long a call may wait while its workers are busy, in milliseconds. The default is 120,000 with sessions, and 600,000 with
+    /// `api`. It follows `wait_ms` if that is given, and for other stateless versions.
     #[prost(uint64, optional, tag = "21")]
     pub queue_ms: ::core::option::Option<u64>,
     /// With `private`: a session's name belongs to the tenant, and another owner's call for it fails. Otherwise each owner has names
-    /// of its own.
-    #[prost(bool, tag = "22")]
-    pub shared_names: bool,
+    /// of its own. The default is true, unless `private` or `session_key` is given.
+    #[prost(bool, optional, tag = "22")]
+    pub shared_names: ::core::option::Option<bool>,
 }
 /// A revision of a function.
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
@@ -1758,6 +1772,9 @@ pub struct Version {
     /// Its function as operators see it: TENANT/NAME if the cluster has several tenants.
     #[prost(string, tag = "14")]
     pub qualified_function: ::prost::alloc::string::String,
+    /// In the reply to CreateVersion: the name or id of the version that was copied.
+    #[prost(string, tag = "15")]
+    pub copied_from: ::prost::alloc::string::String,
 }
 /// Changes the settings of a version. Unset fields keep their values. VersionPolicy has the details.
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
@@ -1819,6 +1836,9 @@ pub struct UpdateVersionRequest {
     /// As in VersionPolicy.
     #[prost(uint64, optional, tag = "19")]
     pub queue_ms: ::core::option::Option<u64>,
+    /// The settings to change, of which the fields above have only some. It takes precedence over them.
+    #[prost(message, optional, tag = "20")]
+    pub policy: ::core::option::Option<VersionPolicy>,
 }
 /// Selects a version, and one of its remembered models.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -73,3 +73,5 @@ pub(crate) const SAFE_DEFAULTS_FORMAT: u16 = 13;
 
 /// The rejection of a removed node has a variant of its own.
 pub(crate) const REMOVAL_REPLY_FORMAT: u16 = 14;
+/// Commands with whole records and their fields, and the order of versions.
+pub(crate) const WHOLE_RECORDS_FORMAT: u16 = 14;

@@ -8,7 +8,7 @@ use std::fmt::Debug;
 
 pub(crate) const GOLDEN: GoldenFiles = GoldenFiles {
     package: env!("CARGO_MANIFEST_DIR"),
-    prefixes: &["catalog-", "directory-"],
+    prefixes: &["catalog-", "directory-", "field-"],
 };
 
 /// Checks all variants of an enum, in order, each in a frame of its own.
@@ -22,6 +22,19 @@ pub(crate) fn check_variants<T>(
     T: PartialEq + Debug + Serialize + DeserializeOwned,
 {
     assert_variant_order(values);
+    check_first_variants(golden, name, role, machine, values);
+}
+
+/// The same for an enum that may have further variants.
+pub(crate) fn check_first_variants<T>(
+    golden: &mut Golden,
+    name: &str,
+    role: Role,
+    machine: u8,
+    values: &[T],
+) where
+    T: PartialEq + Debug + Serialize + DeserializeOwned,
+{
     for (place, value) in values.iter().enumerate() {
         let said = format!("{value:?}");
         let end = said.find(|c: char| !c.is_alphanumeric());

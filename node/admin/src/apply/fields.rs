@@ -1,16 +1,16 @@
 //! Describes the records of a catalog as the keys and values of a catalog file. Most defaults are left out.
 
 use super::values::Fields;
+use crate::function_names::find_function;
 use pontoon_net::clock;
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
-    KeyKind, Limit, Limited, SigningKeys, Tenant, TrustedParty, UserLimits,
+    KeyKind, Limit, Limited, SigningKeys, Tenant, Trust, TrustedParty, UserLimits,
 };
 use pontoon_schema::user_limits::Per;
 use serde_json::Value;
 use std::sync::Arc;
-use uuid::Uuid;
 
 /// The last second that RFC 3339 can express.
 const YEAR_9999: u64 = 253_402_300_799;
@@ -75,49 +75,6 @@ pub(super) fn find_tenant<'a>(catalog: &'a Catalog, text: &str) -> Option<&'a Ar
     catalog
         .tenant_by_name(text)
         .or_else(|| catalog.tenant(text.parse().ok()?))
-}
-
-/// The tenant's own functions with this name, not counting aliases.
-pub(super) fn own_functions(catalog: &Catalog, tenant: TenantId, name: &str) -> Vec<FunctionId> {
-    catalog
-        .functions_named(tenant, name)
-        .filter(|id| catalog.function(*id).is_some_and(|one| one.name == name))
-        .collect()
-}
-
-/// The function that a key or trust means by an id or a name. Own functions win over shared ones.
-pub(super) fn find_function(
-    catalog: &Catalog,
-    tenant: TenantId,
-    name: &str,
-) -> Result<FunctionId, String> {
-    if let Ok(id) = Uuid::try_parse(name) {
-        return Ok(FunctionId(id));
-    }
-    let mut found = own_functions(catalog, tenant, name);
-    if found.is_empty() {
-        found.extend(
-            catalog
-                .functions_shared_with(tenant)
-                .filter(|one| one.name == name)
-                .map(|one| one.id),
-        );
-    }
-    match found[..] {
-        [only] => Ok(only),
-        [] => Err(format!(
-            "this tenant has no function {name:?}, and none of that name is shared with it"
-        )),
-        _ => Err(ambiguous(name, &found)),
-    }
-}
-
-pub(super) fn ambiguous(name: &str, ids: &[FunctionId]) -> String {
-    let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
-    format!(
-        "the name {name:?} is ambiguous; give the id of one of these functions: {}",
-        ids.join(", ")
-    )
 }
 
 impl Record {
@@ -190,19 +147,19 @@ impl Record {
                 fields.put("shared_with", guests);
             }
             Record::Version(id) => {
-                let spec = catalog.version_spec(catalog.version(*id)?);
-                super::version::show(&spec, &mut fields);
+                let version = catalog.version(*id)?;
+                super::version::show(catalog, version, &mut fields);
                 fields.put(
                     "weight",
                     catalog
-                        .weight(spec.function, *id)
+                        .weight(version.function, *id)
                         .filter(|weight| *weight > 0),
                 );
-                fields.put_limit(spec.limit);
+                fields.put_limit(version.limit);
             }
             Record::Key(id) => {
-                let key = catalog.key_spec(catalog.key(*id).filter(|key| !key.revoked)?);
-                fields.put("sha256", (!key.public).then(|| String::from(key.sha256)));
+                let key = catalog.key(*id).filter(|key| !key.revoked)?;
+                fields.put("sha256", (!key.public).then(|| hex::encode(key.hash)));
                 fields.put("public", key.public);
                 fields.put("subject", key.subject.as_str());
                 match &key.kind {
@@ -224,45 +181,46 @@ impl Record {
                 );
                 fields.put("one_session", key.one_session);
                 fields.put("may_mint", key.may_mint);
-                fields.put("user_header", key.user_header);
-                fields.put("allow", key.allow);
+                fields.put("user_header", key.user_header.as_deref());
+                fields.put("allow", key.allow.as_slice());
                 if matches!(key.kind, KeyKind::Client { .. }) {
                     fields.put_bool("manage", !key.no_manage);
                 }
             }
             Record::Trust(tenant, party) => {
-                catalog
-                    .tenant_trusting(party)
-                    .filter(|trusting| trusting == tenant)?;
-                trust(catalog, *tenant, party, &mut fields);
+                trust(
+                    catalog,
+                    catalog
+                        .trust(party)
+                        .filter(|trust| trust.tenant == *tenant)?,
+                    &mut fields,
+                );
             }
         }
         Some(fields)
     }
 }
 
-fn trust(catalog: &Catalog, tenant: TenantId, party: &TrustedParty, fields: &mut Fields) {
-    match party {
+fn trust(catalog: &Catalog, trust: &Trust, fields: &mut Fields) {
+    match &trust.party {
         TrustedParty::Issuer { issuer, audience } => {
             fields.put("issuer", issuer.as_str());
             fields.put("audience", audience.as_str());
         }
         TrustedParty::Account(account) => fields.put("account", account.as_str()),
     }
-    let rules = catalog.trust_rules(party);
-    fields.put("subjects", rules.restrictions.subjects.as_slice());
+    fields.put("subjects", trust.subjects.as_slice());
     fields.put(
         "claims",
-        rules
-            .restrictions
+        trust
             .claims
             .iter()
             .map(|(name, value)| format!("{name}={value}"))
             .collect::<Vec<_>>(),
     );
-    fields.put_functions(catalog, tenant, &rules.restrictions.functions);
-    fields.put_bool("manage", catalog.trust_may_manage(party));
-    match &rules.keys {
+    fields.put_functions(catalog, trust.tenant, &trust.functions);
+    fields.put_bool("manage", trust.manage);
+    match &trust.keys {
         SigningKeys::Discovery => {}
         SigningKeys::Uri(uri) => fields.put("jwks_uri", uri.as_str()),
         SigningKeys::Jwks(set) => fields.put("jwks", &**set),

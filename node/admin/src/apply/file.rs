@@ -3,13 +3,13 @@
 
 use super::table::{self, Error, Place, Table};
 use super::version;
+use crate::keys::KeyHash;
+use crate::patch::Patch;
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::KeyId;
 use pontoon_proto::key;
-use pontoon_raft::catalog::command::{KeyKind, LimitChange, Role, UserLimit, UserLimits};
+use pontoon_raft::catalog::command::{LimitChange, Role, UserLimit, UserLimits};
 use pontoon_raft::catalog::route::WEIGHT_MAX;
-use pontoon_raft::catalog::{KeyHash, KeySpec, VersionSpec};
 use pontoon_schema::user_limits::Per;
 use toml::de::DeValue;
 use uuid::Uuid;
@@ -50,27 +50,22 @@ pub(super) struct Function {
 pub(super) struct Version {
     pub(super) place: Place,
     pub(super) id: Option<Uuid>,
-    /// Without its ids, which the plan finds.
-    pub(super) spec: VersionSpec,
+    pub(super) patch: Patch,
     pub(super) weight: Option<u32>,
     pub(super) worker_keys: Vec<Key>,
 }
 
 pub(super) struct Key {
     pub(super) place: Place,
-    /// Without its id and kind, which the plan finds.
-    pub(super) spec: KeySpec,
-    /// The functions of a client key, by name.
-    pub(super) functions: Vec<String>,
+    /// `None` for a public key.
+    pub(super) hash: Option<KeyHash>,
+    /// Its functions are names.
+    pub(super) patch: pb::CreateKeyRequest,
 }
 
 pub(super) struct Trust {
     pub(super) place: Place,
-    /// Has the issuer, audience, account, signing keys and `manage`.
-    pub(super) request: pb::SetTrustRequest,
-    pub(super) subjects: Vec<String>,
-    pub(super) claims: Vec<(String, String)>,
-    pub(super) functions: Vec<String>,
+    pub(super) patch: pb::SetTrustRequest,
 }
 
 impl File {
@@ -163,27 +158,23 @@ fn function(key: &str, table: &mut Table<'_>) -> Function {
         identity: identity(key, table),
         aliases: table.strings("aliases"),
         shared_with: table.strings("shared_with"),
-        versions: table
-            .named("versions", version)
-            .into_iter()
-            .flatten()
-            .collect(),
+        versions: table.named("versions", version),
         place: table.place.clone(),
     }
 }
 
-fn version(key: &str, table: &mut Table<'_>) -> Option<Version> {
+fn version(key: &str, table: &mut Table<'_>) -> Version {
     let identity = identity(key, table);
     let weight = table.integer("weight", 0, WEIGHT_MAX.into());
     let limit = limit(table);
     let worker_keys = table.list("worker_keys", self::key);
-    Some(Version {
-        spec: version::read(table, identity.name.clone(), limit)?,
+    Version {
+        patch: version::read(table, identity.name.clone(), limit),
         id: identity.id,
         weight: weight.map(|weight| weight as u32),
         worker_keys,
         place: table.place.clone(),
-    })
+    }
 }
 
 /// The hash of a key's secret.
@@ -208,10 +199,11 @@ fn hash(table: &mut Table<'_>) -> Option<KeyHash> {
 
 fn key(table: &mut Table<'_>) -> Option<Key> {
     let hash = hash(table);
-    key_with(table, hash)
+    let key = key_with(table, hash);
+    hash.and(Some(key))
 }
 
-fn key_with(table: &mut Table<'_>, hash: Option<KeyHash>) -> Option<Key> {
+fn key_with(table: &mut Table<'_>, hash: Option<KeyHash>) -> Key {
     let subject = table.string("subject").unwrap_or_default();
     let expires_unix = table.get(
         "expires",
@@ -228,19 +220,20 @@ fn key_with(table: &mut Table<'_>, hash: Option<KeyHash>) -> Option<Key> {
             other => table::integer(other),
         },
     );
-    Some(Key {
+    Key {
         place: table.place.clone(),
-        spec: KeySpec {
+        hash,
+        patch: pb::CreateKeyRequest {
             subject,
-            expires_unix,
-            ..KeySpec::new(KeyId(Uuid::nil()), KeyKind::Admin(Role::Viewer), hash?.0)
+            // 0 would mean never.
+            expires_unix: expires_unix.map_or(0, |time| time.max(1)),
+            ..Default::default()
         },
-        functions: Vec::new(),
-    })
+    }
 }
 
 fn client_key(table: &mut Table<'_>) -> Option<Key> {
-    let functions = restriction(table, "functions", "function");
+    let function_ids = restriction(table, "functions", "function");
     let [one_session, may_mint] =
         ["one_session", "may_mint"].map(|key| table.boolean(key).unwrap_or(false));
     let expected = "a list of at least one rule, such as \"POST /v1/chat/*\"; remove the key to allow all requests";
@@ -249,35 +242,25 @@ fn client_key(table: &mut Table<'_>) -> Option<Key> {
     if let Err(problem) = pontoon_raft::catalog::validate_rules(&allow) {
         table.fail("allow", problem);
     }
-    let no_manage = table.boolean("manage") == Some(false);
-    let user_header = table
-        .string("user_header")
-        .unwrap_or_default()
-        .to_ascii_lowercase();
+    let no_manage = table.boolean("manage").map(|manage| !manage);
+    let user_header = table.string("user_header").unwrap_or_default();
     let public = table.boolean("public").unwrap_or(false);
     if public && table.string("sha256").is_some() {
         table.fail("sha256", "must be removed: a public key has no secret");
     }
-    // The planner derives a public key's hash from its id.
-    let hash = if public {
-        Some(KeyHash([0; 32]))
-    } else {
-        hash(table)
+    let hash = if public { None } else { hash(table) };
+    let mut key = key_with(table, hash);
+    key.patch = pb::CreateKeyRequest {
+        function_ids,
+        one_session,
+        user_header,
+        may_mint,
+        allow,
+        no_manage,
+        public,
+        ..key.patch
     };
-    let key = key_with(table, hash)?;
-    Some(Key {
-        spec: KeySpec {
-            one_session,
-            user_header,
-            may_mint,
-            allow,
-            no_manage,
-            public,
-            ..key.spec
-        },
-        functions,
-        ..key
-    })
+    (public || hash.is_some()).then_some(key)
 }
 
 /// Reads a list that restricts a key or trust. Rejects an empty one, which would allow everything and is likely a mistake.
@@ -307,35 +290,32 @@ fn trust(table: &mut Table<'_>) -> Trust {
     let [issuer, audience, account, jwks_uri, jwks] =
         ["issuer", "audience", "account", "jwks_uri", "jwks"]
             .map(|key| table.string(key).unwrap_or_default());
-    let claim = |claim: String| {
-        claim
-            .split_once('=')
-            .map(|(name, value)| (name.to_owned(), value.to_owned()))
-    };
     let claims = table.get(
         "claims",
         "a list such as [\"groups=ml\"], with at least one claim; remove the key to require none",
         |value| {
-            table::strings(value)
-                .filter(|claims| !claims.is_empty())?
-                .into_iter()
-                .map(claim)
-                .collect()
+            table::strings(value).filter(|claims| {
+                !claims.is_empty() && claims.iter().all(|claim| claim.contains('='))
+            })
         },
     );
+    let manage = table.boolean("manage");
+    let restrictions = Some(pb::TrustRestrictions {
+        subjects: restriction(table, "subjects", "subject"),
+        claims: claims.unwrap_or_default(),
+        function_ids: restriction(table, "functions", "function"),
+    });
     Trust {
-        request: pb::SetTrustRequest {
+        patch: pb::SetTrustRequest {
             issuer,
             audience,
             account,
             jwks_uri,
             jwks,
-            manage: table.boolean("manage"),
+            manage,
+            restrictions,
             ..Default::default()
         },
-        subjects: restriction(table, "subjects", "subject"),
-        claims: claims.unwrap_or_default(),
-        functions: restriction(table, "functions", "function"),
         place: table.place.clone(),
     }
 }

@@ -15,17 +15,15 @@ mod tests;
 mod values;
 mod version;
 
+use super::Context;
 use super::access::Caller;
 use super::steps::{PART, in_background};
 use super::write::Written;
-use super::{Context, GROUP_WAIT};
 use futures::StreamExt as _;
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
 use pontoon_proto::grpc::Replies;
-use pontoon_raft::catalog::Catalog;
 use pontoon_schema::CATALOG_FILE_MAX as FILE_MAX;
-use std::sync::Arc;
 use tonic::{Response, Status, Streaming};
 
 /// The maximum number of changes in a response.
@@ -110,16 +108,5 @@ impl Context {
             })
             .collect();
         Ok(Response::new(futures::stream::iter(parts).boxed()))
-    }
-
-    /// The catalog by a linearizable read.
-    async fn current_catalog(&self) -> Result<Arc<Catalog>, Status> {
-        let catalog = self.cluster.catalog().read(GROUP_WAIT).await;
-        catalog.map_err(|_| {
-            Status::unavailable(format!(
-                "this node can't reach a leader of the catalog, so nothing was changed: {}",
-                self.advice()
-            ))
-        })
     }
 }

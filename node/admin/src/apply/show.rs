@@ -1,7 +1,8 @@
 //! `pontoon catalog show`: renders the catalog as a TOML file for `pontoon apply`. Records are sorted by name or hash, so that
-//! equal catalogs give equal files.
+//! equal catalogs give equal files. Versions are in the order of their creation, which `apply` keeps.
 
-use super::fields::{Record, own_functions};
+use super::fields::Record;
+use crate::function_names::own_functions;
 use pontoon_proto::id::{KeyId, TenantId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Function, KeyKind};
@@ -32,11 +33,11 @@ pub(super) fn show(catalog: &Catalog, only: Option<TenantId>) -> String {
         .collect();
     tenants.sort_by_key(|tenant| &tenant.name);
     let mut trusts: BTreeMap<TenantId, Vec<Record>> = BTreeMap::new();
-    for (party, tenant) in catalog.parties() {
+    for trust in catalog.trusts() {
         trusts
-            .entry(tenant)
+            .entry(trust.tenant)
             .or_default()
-            .push(Record::Trust(tenant, party.clone()));
+            .push(Record::Trust(trust.tenant, trust.party.clone()));
     }
     for tenant in tenants {
         let path = format!("tenants.{}", tenant.name.to_toml_key());
@@ -105,9 +106,15 @@ impl Writer<'_> {
         };
         let versions: BTreeMap<_, _> = catalog
             .versions_of(function.id)
-            .map(|version| (key(version.id), version.id))
+            // Among versions of unknown order, `v10` follows `v9`.
+            .map(|version| {
+                (
+                    (version.order, key(version.id).len(), key(version.id)),
+                    version.id,
+                )
+            })
             .collect();
-        for (key, id) in versions {
+        for ((.., key), id) in versions {
             self.table(
                 &format!("[{path}.versions.{key}]"),
                 &Record::Version(id),

@@ -164,9 +164,24 @@ fn full() -> Catalog {
     catalog
 }
 
+/// A variant of [`FULL`] as `show` prints it, which always writes `queue`.
+fn as_shown(text: &str) -> String {
+    let queues = [
+        ("wait = \"2m\"\n", "2m"),
+        ("stateless = true\n", "30s"),
+        ("window = \"30m\"\n", "2m"),
+        ("idle = \"1d\"\n", "2m"),
+    ];
+    queues
+        .iter()
+        .fold(with_hashes(text), |text, (line, queue)| {
+            text.replace(line, &format!("{line}queue = \"{queue}\"\n"))
+        })
+}
+
 #[test]
 fn show_prints_the_file_that_was_applied() {
-    assert_eq!(show(&full(), None), with_hashes(FULL));
+    assert_eq!(show(&full(), None), as_shown(FULL));
 }
 
 #[test]
@@ -218,7 +233,7 @@ fn changed_and_removed_keys_update_their_records() {
             "update trust of acme in issuer \"https://id.example\" with audience \"calls\""
         ]
     );
-    assert_eq!(show(&catalog, None), with_hashes(&text));
+    assert_eq!(show(&catalog, None), as_shown(&text));
 }
 
 #[test]

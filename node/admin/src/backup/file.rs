@@ -1,20 +1,29 @@
 //! The file format of a catalog export: JSON with one line per record, and a checksum at the end.
 //!
 //! Limits, policies and similar values use the catalog's own types, whose form never changes. Other settings are fields beside
-//! them. Regions appear by name, because their numbers differ between clusters. A new field needs a new [`FORMAT`].
+//! them. Regions appear by name, because their numbers differ between clusters. A new field needs a new [`FORMAT`], once for each release.
 
+use super::records::{ExportedKey, ExportedVersion, is_default};
+use crate::keys::KeyHash;
+use crate::region_policy::Regions;
 use pontoon_net::text;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use pontoon_raft::catalog::command::VersionState;
-use pontoon_raft::catalog::command::{self, Limit, Limited, TrustRules, TrustedParty, UserLimits};
-use pontoon_raft::catalog::{Catalog, KeyHash, KeySpec, Model, Regions, VersionSpec, base_name};
+use pontoon_raft::catalog::command::{
+    self, Limit, Limited, TrustField, TrustRules, TrustedParty, UserLimits,
+};
+use pontoon_raft::catalog::{Catalog, Model, base_name};
+use pontoon_raft::record::Record as _;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The newest format. This build reads all earlier ones.
-const FORMAT: u32 = 8;
+const FORMAT: u32 = 9;
+
+/// The format of a catalog that can still be rolled back to the last release, which reads no later one.
+const PREVIOUS_FORMAT: u32 = 8;
 
 /// The first field, which identifies the file as an export. Its value is the format.
 const MARK: &str = "\"pontoon_catalog_export\":";
@@ -68,8 +77,8 @@ pub(super) struct Export {
     pub(super) stale: bool,
     pub(super) tenants: Vec<Tenant>,
     pub(super) functions: Vec<Function>,
-    pub(super) versions: Vec<VersionSpec>,
-    pub(super) keys: Vec<KeySpec>,
+    pub(super) versions: Vec<ExportedVersion>,
+    pub(super) keys: Vec<ExportedKey>,
     /// The models that workers have listed, so that their calls wait after an import (C-SCH-5).
     #[serde(default)]
     pub(super) models: Vec<(VersionId, Model)>,
@@ -97,6 +106,9 @@ pub(super) struct Tenant {
     /// Those trusts whose callers may manage model servers.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) managing_trusts: Vec<TrustedParty>,
+    /// The fields of its trusts that stored format 14 or a later one has added.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) trust_fields: Vec<(TrustedParty, Vec<TrustField>)>,
     /// The limits of its users, by subject.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) user_limits: UserLimits,
@@ -117,27 +129,29 @@ pub(super) struct Function {
     pub(super) aliases: Vec<String>,
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
-
 impl Tenant {
     pub(super) fn of(catalog: &Catalog, tenant: &command::Tenant) -> Tenant {
-        let rules = catalog
-            .parties_of(tenant.id)
-            .map(|party| (party.clone(), TrustRules::clone(catalog.trust_rules(party))));
+        let trusts = Vec::from_iter(catalog.trusts().filter(|trust| trust.tenant == tenant.id));
         Tenant {
             id: tenant.id,
             name: tenant.name.clone(),
             suspended: catalog.suspended(tenant.id),
             limit: catalog.limit(Limited::Tenant(tenant.id)),
-            trusts: catalog.parties_of(tenant.id).cloned().collect(),
+            trusts: trusts.iter().map(|trust| trust.party.clone()).collect(),
             user_limits: catalog.user_limits(tenant.id).cloned().unwrap_or_default(),
-            trust_rules: rules.filter(|(_, rules)| !is_default(rules)).collect(),
-            managing_trusts: catalog
-                .parties_of(tenant.id)
-                .filter(|party| catalog.trust_may_manage(party))
-                .cloned()
+            trust_rules: trusts
+                .iter()
+                .filter_map(|trust| Some((trust.party.clone(), TrustRules::of(trust)?)))
+                .collect(),
+            managing_trusts: trusts
+                .iter()
+                .filter(|trust| trust.manage)
+                .map(|trust| trust.party.clone())
+                .collect(),
+            trust_fields: trusts
+                .iter()
+                .map(|trust| (trust.party.clone(), trust.newer_fields()))
+                .filter(|(_, fields)| !fields.is_empty())
                 .collect(),
         }
     }
@@ -171,7 +185,11 @@ impl Export {
     pub(super) fn of(catalog: &Catalog, cluster: String, time: String, stale: bool) -> Export {
         let versions = catalog.versions();
         Export {
-            format: FORMAT,
+            format: if catalog.has_whole_records() {
+                FORMAT
+            } else {
+                PREVIOUS_FORMAT
+            },
             cluster,
             time,
             stale,
@@ -183,8 +201,10 @@ impl Export {
                 .functions()
                 .map(|one| Function::of(catalog, one))
                 .collect(),
-            versions: versions.map(|one| catalog.version_spec(one)).collect(),
-            keys: catalog.keys().map(|one| catalog.key_spec(one)).collect(),
+            versions: versions
+                .map(|one| ExportedVersion::of(catalog, one))
+                .collect(),
+            keys: catalog.keys().map(|one| ExportedKey::of(one)).collect(),
             models: models(catalog),
             forgotten_models: catalog
                 .versions_with_models()

@@ -4,6 +4,7 @@
 
 mod file;
 mod plan;
+mod records;
 #[cfg(test)]
 mod tests;
 

@@ -7,15 +7,15 @@
 //! record is complete. No version accepts calls before its limits, weights and regions are set.
 
 use super::file::{self, Export};
+use super::records::{ExportedKey, ExportedVersion};
 use crate::steps::Steps;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId, WorkerId};
 use pontoon_proto::{MODEL_LIST_BYTES_MAX, MODELS_MAX};
 use pontoon_raft::catalog::command::{
-    Command, Function, KeyKind, Limit, LimitChange, Limited, Reply, Setting, Tenant,
-    UserLimitChange, VersionState,
+    Command, Function, KeyKind, Limit, LimitChange, Limited, Reply, Tenant, TrustField,
+    UserLimitChange, VersionField, VersionState,
 };
-use pontoon_raft::catalog::{Catalog, Claim, KeySpec, Model, Regions, SpecError, VersionSpec};
-use pontoon_raft::machine::Machine as _;
+use pontoon_raft::catalog::{Catalog, Claim, Model};
 use serde::Serialize;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,7 +91,7 @@ impl Planner {
             self.tenant(tenant);
         }
         let versions = export.versions.iter().map(|version| (version.id, version));
-        let versions: BTreeMap<VersionId, &VersionSpec> = versions.collect();
+        let versions: BTreeMap<VersionId, &ExportedVersion> = versions.collect();
         let mut done = BTreeSet::new();
         // An alias can't be added beside a function of the same name, but such a function can be created later.
         let (with_aliases, others): (Vec<_>, Vec<_>) = export
@@ -145,7 +145,11 @@ impl Planner {
         let mut group = vec![create];
         group.extend(self.limit(Limited::Tenant(tenant.id), tenant.limit));
         if tenant.suspended {
-            group.push(self.set(Setting::Suspended(tenant.id), 1));
+            group.push(Command::SetSuspended {
+                tenant: tenant.id,
+                suspended: true,
+                actor: self.actor.clone(),
+            });
         }
         group.extend(
             tenant
@@ -165,23 +169,28 @@ impl Planner {
             trusted: true,
             actor: self.actor.clone(),
         }));
+        let rules = tenant
+            .trust_rules
+            .iter()
+            .map(|(party, rules)| (party.clone(), rules.clone().fields()));
+        let managing = tenant
+            .managing_trusts
+            .iter()
+            .map(|party| (party.clone(), vec![TrustField::Manage(true)]));
+        // One command for each trust, because below format 14 it writes all fields.
+        let mut trusts = BTreeMap::<_, Vec<_>>::new();
+        for (party, fields) in rules.chain(managing).chain(tenant.trust_fields.clone()) {
+            trusts.entry(party).or_default().extend(fields);
+        }
         group.extend(
-            tenant
-                .trust_rules
-                .iter()
-                .map(|(party, rules)| Command::SetTrustRules {
-                    party: party.clone(),
-                    restrictions: Some(rules.restrictions.clone()),
-                    keys: Some(rules.keys.clone()),
+            trusts
+                .into_iter()
+                .map(|(party, fields)| Command::ChangeTrust {
+                    party,
+                    fields,
                     actor: self.actor.clone(),
                 }),
         );
-        let managing = tenant.managing_trusts.iter();
-        group.extend(managing.map(|party| Command::SetTrustManage {
-            party: party.clone(),
-            may_manage: true,
-            actor: self.actor.clone(),
-        }));
         if self.add("tenant", tenant.id.0, group) {
             self.plan.tenants += 1;
         }
@@ -192,7 +201,7 @@ impl Planner {
     fn function(
         &mut self,
         function: &file::Function,
-        versions: &BTreeMap<VersionId, &VersionSpec>,
+        versions: &BTreeMap<VersionId, &ExportedVersion>,
         done: &mut BTreeSet<VersionId>,
     ) {
         if let Some(known) = self.catalog.function(function.id) {
@@ -222,7 +231,7 @@ impl Planner {
         let weights = function.weights.iter();
         let weighted: Vec<_> = weights.filter_map(|(id, _)| versions.get(id)).collect();
         for version in &weighted {
-            group.extend(self.create_version(version));
+            group.push(self.create_version(version));
             // Weights can only be set while one of the versions is active. It may have been deactivated later.
             group.push(self.set_state(version.id, VersionState::Active));
         }
@@ -247,16 +256,21 @@ impl Planner {
         }
     }
 
-    fn version(&mut self, version: &VersionSpec) {
+    fn version(&mut self, version: &ExportedVersion) {
         if let Some(known) = self.catalog.version(version.id) {
-            let known = self.catalog.version_spec(known);
-            return self.compare("version", version.id.0, &known, version);
+            // Each cluster has its own order of versions.
+            let mut both = [ExportedVersion::of(&self.catalog, known), version.clone()];
+            both.iter_mut().for_each(|one| {
+                one.fields
+                    .retain(|field| !matches!(field, VersionField::Order(_)))
+            });
+            return self.compare("version", version.id.0, &both[0], &both[1]);
         }
         if self.absent.contains(&version.function.0) {
             self.absent.insert(version.id.0);
             return;
         }
-        let mut group = self.create_version(version);
+        let mut group = vec![self.create_version(version)];
         if version.state == VersionState::Active {
             group.push(self.set_state(version.id, VersionState::Active));
         }
@@ -311,33 +325,28 @@ impl Planner {
         }
     }
 
-    /// The commands that create a version as inactive.
-    fn create_version(&mut self, version: &VersionSpec) -> Vec<Command> {
-        let mut spec = VersionSpec {
-            state: VersionState::Inactive,
-            ..version.clone()
-        };
-        let mut commands = spec.commands(None, &self.catalog, &self.actor);
-        if let Err(SpecError::UnknownRegions(names)) = commands {
-            for name in names {
-                *self.regions.entry(name).or_default() += 1;
-            }
-            // That is a conflict already; the rest is still checked.
-            spec.regions = Regions::Any;
-            commands = spec.commands(None, &self.catalog, &self.actor);
+    /// The command that creates a version as inactive.
+    fn create_version(&mut self, exported: &ExportedVersion) -> Command {
+        let mut version = exported.record(self.actor.clone());
+        version.state = VersionState::Inactive;
+        if !self.catalog.has_whole_records() {
+            version.order = 0;
         }
-        commands
-            .into_iter()
-            .flatten()
-            .map(|(_, command)| command)
-            .collect()
+        match exported.regions.resolve(&self.catalog) {
+            Ok(regions) => version.regions = regions,
+            // That is a conflict; the rest is still checked.
+            Err(names) => names
+                .into_iter()
+                .for_each(|name| *self.regions.entry(name.clone()).or_default() += 1),
+        }
+        version.into()
     }
 
-    fn key(&mut self, key: &KeySpec) {
+    fn key(&mut self, key: &ExportedKey) {
         if let Some(known) = self.catalog.key(key.id) {
-            let known = self.catalog.key_spec(known);
+            let known = ExportedKey::of(known);
             // A key that is revoked on either side is revoked. Its creation time may be unknown on one side.
-            let wanted = KeySpec {
+            let wanted = ExportedKey {
                 revoked: known.revoked,
                 created_unix: known.created_unix,
                 ..key.clone()
@@ -382,7 +391,7 @@ impl Planner {
         }
     }
 
-    fn create_key(&self, key: &KeySpec) -> Vec<Command> {
+    fn create_key(&self, key: &ExportedKey) -> Vec<Command> {
         // A new key can only name functions that its tenant may call, but an existing one keeps naming those that are no longer
         // shared. Share them temporarily.
         let ended: Vec<(FunctionId, TenantId)> = match &key.kind {
@@ -400,20 +409,15 @@ impl Planner {
             each.map(move |(function, tenant)| self.share(*function, *tenant, shared))
         };
         let mut group: Vec<Command> = share(true).collect();
-        group.extend(
-            key.commands(&self.actor)
-                .into_iter()
-                .map(|(_, command)| command),
-        );
+        group.push(key.record(self.actor.clone()).into());
         group.extend(share(false));
         group
     }
 
     /// Tries a group of commands, and adds it to the plan. If the catalog rejects it, records a conflict and returns false.
     fn add(&mut self, noun: &str, id: Uuid, group: Vec<Command>) -> bool {
-        let now = self.catalog.clock();
         let all = Command::All(group.clone());
-        let text = match self.catalog.apply(0, now, all, &mut Vec::new()) {
+        let text = match self.catalog.try_command(0, all) {
             Reply::Done => {
                 self.steps.push(group);
                 return true;
@@ -476,23 +480,14 @@ impl Planner {
         }
     }
 
-    fn set(&self, setting: Setting, value: u64) -> Command {
-        Command::Set {
-            setting,
-            value,
-            actor: self.actor.clone(),
-        }
-    }
-
-    fn revoke(&self, key: &KeySpec) -> Vec<Command> {
-        self.catalog
-            .revocation(key.id, Some(pontoon_net::clock::unix_ms()), &self.actor)
+    fn revoke(&self, key: &ExportedKey) -> Vec<Command> {
+        Command::revocation(key.id, Some(pontoon_net::clock::unix_ms()), &self.actor)
     }
 
     fn set_state(&self, id: VersionId, state: VersionState) -> Command {
-        Command::SetVersionState {
+        Command::ChangeVersion {
             id,
-            state,
+            fields: vec![VersionField::State(state)],
             actor: self.actor.clone(),
         }
     }

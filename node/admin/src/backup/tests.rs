@@ -8,7 +8,7 @@ use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
     Command, Entity, FirstVoter, Function, Key, KeyKind, KeyTimes, LimitChange, Limited, Region,
     RegionPolicy, Reply, Restrictions, Role, Setting, SigningKeys, Tenant, TrustedParty, Version,
-    VersionPolicy, VersionState,
+    VersionState,
 };
 use pontoon_raft::codec;
 use pontoon_raft::machine::{Clock, Machine as _};
@@ -59,13 +59,8 @@ fn by(text: &str) -> String {
 
 fn key(number: u128, kind: KeyKind) -> Key {
     Key {
-        id: key_id(number),
-        hash: [number as u8; 32],
-        kind,
         subject: format!("holder {number}"),
-        expires_unix: None,
-        revoked: false,
-        actor: by("a"),
+        ..Key::new(key_id(number), kind, [number as u8; 32], by("a"))
     }
 }
 
@@ -89,14 +84,8 @@ fn full() -> Catalog {
     };
     let version = |id, function| {
         Command::CreateVersion(Version {
-            id,
-            function,
-            state: VersionState::Active,
-            policy: VersionPolicy {
-                slots: 4,
-                ..VersionPolicy::default()
-            },
-            actor: by("a"),
+            slots: 4,
+            ..Version::new(id, function, by("a"))
         })
     };
     let limit = |of, sessions| Command::SetLimit {
@@ -477,8 +466,8 @@ fn c_key_6_and_c_rsm_9_restrictions_survive_export_and_import() {
     let export = Export::read(text.as_bytes()).unwrap();
     let mut target = empty(&["us", "eu"]);
     import(&mut target, &export);
-    assert_eq!(target.trust_rules(&issuer()), source.trust_rules(&issuer()));
-    assert!(target.private(OLD) && !target.private(NEW));
+    assert_eq!(target.trust(&issuer()), source.trust(&issuer()));
+    assert!(target.version(OLD).unwrap().private && !target.version(NEW).unwrap().private);
     assert_eq!(import(&mut target, &export), 0);
 }
 

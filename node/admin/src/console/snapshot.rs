@@ -433,7 +433,7 @@ fn missing(admin: &crate::Context, catalog: &Catalog, seen: &ClusterView) -> Opt
         let mut keys = catalog
             .keys()
             .filter(|key| matches!(key.kind, KeyKind::Worker { .. }));
-        keys.any(|key| catalog.key_times(key.id).used > 0)
+        keys.any(|key| key.times.used > 0)
     };
     match () {
         () if !seen.workers.is_empty() => None,

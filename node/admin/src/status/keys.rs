@@ -50,7 +50,7 @@ impl Facts {
         let keys = catalog.keys().filter(|key| !key.revoked).filter_map(|key| {
             let expiry = key.expires_unix?;
             let is_attached = attached.contains(&key.id);
-            needs_note(expiry, catalog.key_times(key.id), is_attached, now).then_some((expiry, key))
+            needs_note(expiry, key.times, is_attached, now).then_some((expiry, key))
         });
         let mut keys = Vec::from_iter(keys);
         keys.sort_by_key(|(expiry, _)| *expiry);

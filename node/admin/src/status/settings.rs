@@ -59,8 +59,8 @@ impl Facts {
                 },
             });
         let of_trusts = catalog
-            .parties()
-            .filter_map(|(party, tenant)| trusts::warning(catalog, party, tenant));
+            .trusts()
+            .filter_map(|trust| trusts::warning(catalog, trust));
         let mut warnings = Vec::from_iter(of_nodes.chain(disagreements).chain(of_trusts));
         warnings.extend(hold);
         warnings.extend(shared_name);

@@ -9,8 +9,7 @@ use pontoon_proto::id::{FunctionId, NodeBoot, NodeId, RegionId, TenantId, Versio
 use pontoon_proto::peer::{NodeState, PingReply, WorkerReport};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
-    Api, Command, FirstVoter, Function, Interface, Node, NodeStatus, Region, Reply, Tenant,
-    Version, VersionPolicy, VersionState,
+    Api, Command, FirstVoter, Function, Interface, Node, NodeStatus, Region, Reply, Tenant, Version,
 };
 use pontoon_raft::directory::{self, Directory};
 use pontoon_raft::machine::{Clock, Machine as _};
@@ -84,13 +83,7 @@ fn catalog() -> Catalog {
             name: "llm".to_owned(),
             actor: actor(),
         }),
-        Command::CreateVersion(Version {
-            id: VERSION,
-            function: FUNCTION,
-            state: VersionState::Active,
-            policy: VersionPolicy::default(),
-            actor: actor(),
-        }),
+        Command::CreateVersion(Version::new(VERSION, FUNCTION, actor())),
         Command::SetStateless {
             affinity: "x-session".to_owned(),
             version: VERSION,

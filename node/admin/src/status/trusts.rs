@@ -1,9 +1,8 @@
 //! Finds the trusts that admit every customer of a shared issuer (C-KEY-6).
 
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::TenantId;
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{Restrictions, TrustedParty};
+use pontoon_raft::catalog::command::{Trust, TrustedParty};
 
 /// Issuers that sign tokens for all their customers, and let the requester choose the audience.
 const SHARED_ISSUERS: [&str; 6] = [
@@ -17,13 +16,18 @@ const SHARED_ISSUERS: [&str; 6] = [
 
 /// Whether any customer of a shared issuer passes the restrictions, although they don't ask for that with the subject `*`.
 /// Functions limit what callers may do, not who they are.
-pub(crate) fn admits_strangers(party: &TrustedParty, restrictions: &Restrictions) -> bool {
+pub(crate) fn admits_strangers(trust: &Trust) -> bool {
+    let Trust {
+        party,
+        subjects,
+        claims,
+        ..
+    } = trust;
     let TrustedParty::Issuer { issuer, .. } = party else {
         return false;
     };
     let host = issuer.trim_start_matches("https://").trim_end_matches('/');
-    if !SHARED_ISSUERS.contains(&host) || restrictions.subjects.iter().any(|pattern| pattern == "*")
-    {
+    if !SHARED_ISSUERS.contains(&host) || subjects.iter().any(|pattern| pattern == "*") {
         return false;
     }
     // The subjects of GitHub and GitLab begin like this for all customers.
@@ -34,20 +38,16 @@ pub(crate) fn admits_strangers(party: &TrustedParty, restrictions: &Restrictions
                 .any(|any| pattern.starts_with(any))
     };
     let is_common = |(name, _): &(String, String)| ["iss", "aud"].contains(&name.as_str());
-    let Restrictions {
-        subjects, claims, ..
-    } = restrictions;
     claims.iter().all(is_common) && (subjects.is_empty() || subjects.iter().any(matches_all))
 }
 
 /// The warning for a trust that any customer of a shared issuer can obtain tokens for.
-pub(crate) fn warning(
-    catalog: &Catalog,
-    party: &TrustedParty,
-    tenant: TenantId,
-) -> Option<pb::Warning> {
-    let is_open = admits_strangers(party, &catalog.trust_rules(party).restrictions);
-    let tenant = &catalog.tenant(tenant).filter(|_| is_open)?.name;
+pub(crate) fn warning(catalog: &Catalog, trust: &Trust) -> Option<pb::Warning> {
+    let party = &trust.party;
+    let tenant = &catalog
+        .tenant(trust.tenant)
+        .filter(|_| admits_strangers(trust))?
+        .name;
     Some(pb::Warning {
         kind: pontoon_findings::Kind::Setting.into(),
         subject: tenant.clone(),
@@ -79,16 +79,15 @@ mod tests {
             (&["**"], Some("hd"), false),
             (&["*"], None, false),
         ] {
-            let restrictions = Restrictions {
+            let trust = Trust {
                 subjects: subjects.iter().map(|&subject| subject.to_owned()).collect(),
                 claims: Vec::from_iter(claim.map(|name: &str| (name.to_owned(), "x".to_owned()))),
-                functions: Vec::new(),
+                ..Trust::of((
+                    party.clone(),
+                    pontoon_proto::id::TenantId::from_random([1; 16]),
+                ))
             };
-            assert_eq!(
-                admits_strangers(&party, &restrictions),
-                expected,
-                "{restrictions:?}"
-            );
+            assert_eq!(admits_strangers(&trust), expected, "{trust:?}");
         }
     }
 }

@@ -26,10 +26,7 @@ pub(super) fn offered_functions(catalog: &Catalog) -> impl Iterator<Item = Funct
 
 /// Whether clients send the name of this version's function as their model.
 fn is_named_as_model(catalog: &Catalog, version: &Version) -> bool {
-    let has_api = catalog
-        .interface(version.id)
-        .is_some_and(|one| one.api.is_some());
-    has_api && catalog.models(version.id).is_none() && gets_calls(catalog, version)
+    version.is_openai() && version.models.is_none() && gets_calls(catalog, version)
 }
 
 /// One note for each function. A row with callers is `down` instead.

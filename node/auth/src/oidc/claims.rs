@@ -2,7 +2,7 @@
 //! configured identity providers, whose keys may verify it.
 
 use jsonwebtoken::dangerous;
-use pontoon_raft::catalog::command::Restrictions;
+use pontoon_raft::catalog::command::Trust;
 use serde_json::{Map, Value};
 
 /// Maximum number of audiences. Each costs a lookup in the catalog, and may cost a signature check.
@@ -63,20 +63,20 @@ impl Claims {
     }
 
     /// Checks the subject and claim restrictions of a trust. The error is the reason for the log.
-    pub fn satisfy(&self, restrictions: &Restrictions) -> Result<(), &'static str> {
+    pub fn satisfy(&self, trust: &Trust) -> Result<(), &'static str> {
         if self.is_logout {
             return Err("it is a logout token");
         }
-        if !restrictions.allows_subject(self.subject()?) {
+        if !trust.allows_subject(self.subject()?) {
             return Err("sub matches no subject of the trust");
         }
         let has_all = |all: Parsed| {
-            restrictions
+            trust
                 .claims
                 .iter()
                 .all(|(name, value)| all.has(name, value))
         };
-        if !restrictions.claims.is_empty() && !Parsed::of(&self.token).is_some_and(has_all) {
+        if !trust.claims.is_empty() && !Parsed::of(&self.token).is_some_and(has_all) {
             return Err("a claim that the trust requires is missing or has another value");
         }
         Ok(())

@@ -3,7 +3,7 @@
 use super::{Claims, PROVIDERS_MAX, Rejected, Signer, Tokens, public_keys};
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
-use pontoon_raft::catalog::command::{Restrictions, SigningKeys};
+use pontoon_raft::catalog::command::{SigningKeys, Trust, TrustedParty};
 use pontoon_testing::{Algorithm, FailureMode, Issuer, SigningKey};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -310,7 +310,7 @@ async fn logout_tokens_are_rejected_however_they_are_marked() {
     }
     claims["events"] = json!({"http://schemas.openid.net/event/backchannel-logout": {}});
     let claims = Claims::read(&world.keys[1].sign(&claims)).unwrap();
-    assert!(claims.satisfy(&Restrictions::default()).is_err());
+    assert!(claims.satisfy(&open_trust()).is_err());
 }
 
 /// The claims of a token with an issuer, a subject and these further claims.
@@ -364,9 +364,9 @@ fn c_key_6_a_required_claim_matches_whole_values_list_items_and_scopes() {
         ("empty", "null", false),
         ("absent", "x", false),
     ] {
-        let restrictions = Restrictions {
+        let restrictions = Trust {
             claims: vec![(name.to_owned(), value.to_owned())],
-            ..Restrictions::default()
+            ..open_trust()
         };
         let satisfied = claims.satisfy(&restrictions).is_ok();
         assert_eq!(satisfied, expected, "{name}={value}");
@@ -412,4 +412,11 @@ fn providers_of_removed_trusts_are_limited() {
         });
     }
     assert_eq!(tokens.providers.lock().len(), 1);
+}
+
+fn open_trust() -> Trust {
+    Trust::of((
+        TrustedParty::Account(String::new()),
+        pontoon_proto::id::TenantId::from_random([1; 16]),
+    ))
 }

@@ -167,7 +167,7 @@ impl Admins {
         })
         .await?;
         write("create the version", async || {
-            // An existing version keeps its grace period.
+            // An existing version keeps its settings.
             let list = ListVersionsRequest {
                 function_id: function.clone(),
                 ..Default::default()
@@ -178,16 +178,25 @@ impl Admins {
                 .await?
                 .into_inner()
                 .versions;
-            let is_new = existing.iter().all(|one| one.id != version);
+            let as_nvcf = VersionPolicy {
+                grace_ms: Some(GRACE_MS),
+                wait_ms: Some(30_000),
+                pin: "connection".to_owned(),
+                private: Some(false),
+                ..Default::default()
+            };
+            let policy = existing
+                .iter()
+                .all(|one| one.id != version)
+                .then_some(as_nvcf);
             let request = CreateVersionRequest {
-                name: String::new(),
                 function_id: function.clone(),
                 id: version.clone(),
                 policy: Some(VersionPolicy {
                     slots: saved.size.slots,
-                    grace_ms: is_new.then_some(GRACE_MS),
-                    ..Default::default()
+                    ..policy.unwrap_or_default()
                 }),
+                ..Default::default()
             };
             client.clone().create_version(timed(request)).await
         })
@@ -198,6 +207,7 @@ impl Admins {
                     kind: kind.to_owned(),
                     tenant_id: tenant.clone(),
                     subject: format!("dev-{kind}"),
+                    no_manage: Some(false),
                     version_id: match kind {
                         "worker" => version.clone(),
                         _ => String::new(),

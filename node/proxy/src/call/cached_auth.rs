@@ -110,9 +110,7 @@ mod tests {
     use http::{HeaderMap, HeaderValue};
     use pontoon_proto::id::{KeyId, TenantId};
     use pontoon_proto::key::{self, KeyClass};
-    use pontoon_raft::catalog::command::{
-        Command, Function, Key, KeyKind, Reply, Tenant, Version, VersionPolicy, VersionState,
-    };
+    use pontoon_raft::catalog::command::{Command, Function, Key, KeyKind, Reply, Tenant, Version};
     use pontoon_raft::machine::{Clock, Machine as _};
 
     /// A catalog with a function and a key for it, which expires at 100.
@@ -134,24 +132,23 @@ mod tests {
                 name: "echo".to_owned(),
                 actor: actor(),
             }),
-            Command::CreateVersion(Version {
-                id: VersionId::from_random([4; 16]),
+            Command::CreateVersion(Version::new(
+                VersionId::from_random([4; 16]),
                 function,
-                state: VersionState::Active,
-                policy: VersionPolicy::default(),
-                actor: actor(),
-            }),
+                actor(),
+            )),
             Command::CreateKey(Key {
-                id: KeyId::from_random([5; 16]),
-                hash: key::hash(secret.expose()),
-                kind: KeyKind::Client {
-                    tenant,
-                    functions: Vec::new(),
-                },
                 subject: "alice".to_owned(),
                 expires_unix: Some(100),
-                revoked: false,
-                actor: actor(),
+                ..Key::new(
+                    KeyId::from_random([5; 16]),
+                    KeyKind::Client {
+                        tenant,
+                        functions: Vec::new(),
+                    },
+                    key::hash(secret.expose()),
+                    actor(),
+                )
             }),
         ];
         for (index, command) in (1..).zip(commands) {

@@ -162,7 +162,9 @@ impl InFlight {
             for (_, entry) in shard.lock().iter_mut() {
                 let key = entry.caller.as_ref().and_then(Caller::billed_key);
                 if entry.ended_by.is_none()
-                    && key.is_some_and(|key| catalog.aborted_at(key).is_some())
+                    && key.is_some_and(|key| {
+                        catalog.key(key).is_some_and(|key| key.aborted_at.is_some())
+                    })
                 {
                     count += 1;
                     entry.ended_by = Some(EndedBy::Operator);

@@ -114,9 +114,7 @@ mod tests {
     use super::*;
     use pontoon_proto::format::FORMAT;
     use pontoon_proto::id::{NodeId, TenantId};
-    use pontoon_raft::catalog::command::{
-        Command, FirstVoter, Function, Region, Reply, Tenant, VersionPolicy,
-    };
+    use pontoon_raft::catalog::command::{Command, FirstVoter, Function, Region, Reply, Tenant};
     use pontoon_raft::machine::{Clock, Machine as _};
     use pontoon_raft::member::Survive;
 
@@ -137,15 +135,7 @@ mod tests {
         let mut catalog = Catalog::new();
         let tenant = TenantId(uuid::Uuid::from_u128(1));
         let actor = String::new;
-        let version = |number| {
-            Command::CreateVersion(Version {
-                id: id(number),
-                function: FUNCTION,
-                state: VersionState::Active,
-                policy: VersionPolicy::default(),
-                actor: actor(),
-            })
-        };
+        let version = |number| Command::CreateVersion(Version::new(id(number), FUNCTION, actor()));
         let first = FirstVoter {
             node: NodeId(1),
             data_epoch: 1,

@@ -242,9 +242,10 @@ impl Balancer {
         } = &*self.0;
         let known = workers::list(&limiter.cluster, &upstream.port, region, version.id);
         let catalog = limiter.cluster.local_catalog();
+        let record = catalog.version(version.id);
         version
             .retries
-            .store(catalog.retries(version.id), Ordering::Relaxed);
+            .store(record.is_some_and(|one| one.retries), Ordering::Relaxed);
         let only = version
             .used
             .lock()
@@ -258,7 +259,7 @@ impl Balancer {
         let mut pool = version.lock();
         pool.list(&known);
         pool.is_only_node = catalog.nodes().nth(1).is_none();
-        pool.packs = catalog.packs(version.id);
+        pool.packs = record.is_some_and(|one| one.packs);
         pool.shares.limit = catalog.per_user(version.id);
         pool.set_models(catalog.models(version.id).cloned());
         pool.ejects = catalog.ejects(version.id);

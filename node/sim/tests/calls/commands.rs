@@ -2,7 +2,7 @@
 //! select the same records.
 
 use crate::calls::support::{Fixture, ONE_NODE, Provider, trust};
-use pontoon_raft::catalog::command::{Command, Restrictions, TrustedParty};
+use pontoon_raft::catalog::command::{Command, TrustField, TrustedParty};
 use pontoon_sim::{Cluster, run, secs};
 use serde_json::{Value, json};
 
@@ -99,13 +99,12 @@ fn o_wrn_1_stored_open_trust_in_shared_issuer_warns_and_fails_only_strict_health
         assert_eq!(exit_codes().await, [0, 0]);
 
         // An earlier release may have stored a trust without restrictions.
-        let command = Command::SetTrustRules {
+        let command = Command::ChangeTrust {
             party: TrustedParty::Issuer {
                 issuer: google.to_owned(),
                 audience: "calls".to_owned(),
             },
-            restrictions: Some(Restrictions::default()),
-            keys: None,
+            fields: vec![TrustField::Claims(Vec::new())],
             actor: "0.8.0".to_owned(),
         };
         let node = &fixture.nodes[0];

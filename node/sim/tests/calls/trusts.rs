@@ -96,8 +96,7 @@ fn c_key_6_restrictions_limit_a_trust_until_replaced() {
             json!([restricted])
         );
 
-        // One option replaces the restrictions of all three kinds.
-        set(&["--subject", "bob"]).await;
+        set(&["--subject", "bob", "--clear", "claims,functions"]).await;
         assert_eq!(status(&fixture, &allowed, &member).await, 401);
         assert_eq!(
             status(&fixture, &other, &provider.token("bob", json!({}))).await,

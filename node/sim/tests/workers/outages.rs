@@ -174,7 +174,7 @@ fn k_att_6_clean_close_by_a_proxy_is_not_a_death() {
 }
 
 #[test]
-fn c_rsm_5_default_grace_period_is_9_s_and_a_late_worker_logs_the_flag() {
+fn c_rsm_5_grace_period_of_9_s_ends_on_time_and_a_late_worker_logs_the_flag() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let function = fixture.function(&[]).await;
@@ -216,7 +216,7 @@ fn version_grace_validates_its_value_and_applies_to_attached_workers() {
                 &["version", "set", &function.version, "--grace", wrong],
             ] {
                 let error = format!("{:?}", node.try_admin(command).await.unwrap_err());
-                assert!(error.contains("between 5s and 3600s"), "{error}");
+                assert!(error.contains("5s") && error.contains("1h"), "{error}");
             }
         }
         let versions = node.admin(&["version", "list"]).await;

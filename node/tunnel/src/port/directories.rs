@@ -76,7 +76,10 @@ pub trait Directories: Send + Sync + 'static {
     /// A version's `--protect`, by the local replica.
     fn protect(&self, version: VersionId) -> Duration;
 
-    /// A version's `--per-user`, once the format lets a directory enforce it on a returning worker.
+    /// Whether the stored format has the flat command for an attach.
+    fn has_whole_records(&self) -> bool;
+
+    /// A version's `--per-user`.
     fn per_user(&self, version: VersionId) -> Option<u32>;
 
     /// A version's current slots per worker, by the local replica.

@@ -20,10 +20,7 @@ impl Function {
 
 impl Records {
     fn aliases(&self, function: FunctionId) -> &[String] {
-        self.routing
-            .aliases
-            .get(&function)
-            .map_or(&[], AsRef::as_ref)
+        self.aliases.get(&function).map_or(&[], AsRef::as_ref)
     }
 
     /// The entries of a function in [`Indexes::function_by_name`].
@@ -65,9 +62,9 @@ impl Catalog {
         self.log(index, actor, what);
         self.change_names(function, |records| {
             if aliases.is_empty() {
-                drop(records.routing.aliases.remove(&function))
+                drop(records.aliases.remove(&function))
             } else {
-                drop(records.routing.aliases.insert(function, aliases.into()))
+                drop(records.aliases.insert(function, aliases.into()))
             }
         });
         Ok(())

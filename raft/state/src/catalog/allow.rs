@@ -1,25 +1,15 @@
-//! Validates and stores the rules that limit a client key to certain HTTP methods and paths (`--allow`, C-KEY-8).
+//! Validates and matches the rules that limit a client key to certain HTTP methods and paths (`--allow`, C-KEY-8).
 
-use super::command::{KeyKind, Reply};
+use super::command::Reply;
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
-use crate::format::{ALLOW_FORMAT, INFERENCE_FORMAT};
-use pontoon_proto::id::KeyId;
+use crate::format::INFERENCE_FORMAT;
 
 /// The maximum number of rules of one key.
 const RULES_MAX: usize = 64;
 
 /// The rule that allows what a guest may send, on versions with `--api openai`.
 pub const INFERENCE: &str = "inference";
-
-/// The first format that has these rules.
-fn format_of_rules(rules: &[String]) -> u16 {
-    if rules.iter().any(|rule| rule == INFERENCE) {
-        INFERENCE_FORMAT
-    } else {
-        ALLOW_FORMAT
-    }
-}
 
 /// Validates the rules of a key, such as `POST /v1/chat/*`.
 ///
@@ -129,39 +119,12 @@ impl<'a> Segment<'a> {
 }
 
 impl Catalog {
-    pub(super) fn set_allow(
-        &mut self,
-        index: u64,
-        key: KeyId,
-        rules: Vec<String>,
-        actor: &str,
-    ) -> Outcome {
-        self.in_format(format_of_rules(&rules), "allowed methods and paths need")?;
-        let is_client = |kind: &KeyKind| matches!(kind, KeyKind::Client { .. });
-        if !self.key(key).is_some_and(|key| is_client(&key.kind)) {
-            return Err(Reply::NotFound(format!("there is no client key {key}")));
+    pub(super) fn validate_allow(&self, rules: &[String]) -> Outcome {
+        if rules.iter().any(|rule| rule == INFERENCE) {
+            self.in_format(INFERENCE_FORMAT, "the rule `inference` needs")?;
         }
         ensure(!rules.is_empty(), || "allow needs a rule".to_owned())?;
-        let validated = validate_rules(&rules);
-        ensure(validated.is_ok(), || validated.err().unwrap_or_default())?;
-        match self.allowed(key) {
-            known if known == rules => return Ok(()),
-            [] => {}
-            _ => {
-                return Err(Reply::Conflict(format!(
-                    "key {key} allows other requests: create a new key"
-                )));
-            }
-        }
-        let what = format!("limit key {key} to {} methods and paths", rules.len());
-        self.log(index, actor, what);
-        self.records.allowed.insert(key, rules.into());
-        Ok(())
-    }
-
-    /// The rules of a key; empty if it may send any request.
-    pub fn allowed(&self, key: KeyId) -> &[String] {
-        self.records.allowed.get(&key).map_or(&[], AsRef::as_ref)
+        validate_rules(rules).map_err(Reply::Invalid)
     }
 }
 

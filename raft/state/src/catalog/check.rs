@@ -1,9 +1,9 @@
 //! Checks the catalog's invariants, and compares its indexes with a full scan of the records.
 
 use super::audit::AUDIT_MAX;
-use super::command::{KeyKind, Limit, Limited, Node, NodeStatus, Region, RegionPolicy};
+use super::command::{KeyKind, Node, NodeStatus, Region};
 use super::limit::LIMITS_MAX;
-use super::{Catalog, Indexes, Routing};
+use super::{Catalog, Indexes};
 use crate::format::{ACCESS_FORMAT, LIMITS_FORMAT, ROUTES_FORMAT, SETTINGS_FORMAT, SHARES_FORMAT};
 use std::sync::Arc;
 
@@ -72,30 +72,33 @@ pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
         KeyKind::Admin(_) => true,
     });
     ensure(references_exist, "a key opens what does not exist")?;
-    let owned = catalog.limits().all(|(of, limit)| {
-        let known = match of {
-            Limited::Tenant(id) => records.tenants.contains_key(&id),
-            Limited::Version(id) => records.versions.contains_key(&id),
-        };
-        known && limit != Limit::default()
-    });
-    ensure(owned, "a limit bounds nothing")?;
+    let tenants = records.tenant_limits.keys().chain(&records.suspended);
+    let mut tenants = tenants
+        .chain(records.user_limits.keys())
+        .chain(catalog.trusts().map(|trust| &trust.tenant));
+    ensure(
+        tenants.all(|id| records.tenants.contains_key(id)),
+        "a limit, suspension or trust has no tenant",
+    )?;
+    ensure(
+        records.user_limits.values().all(|all| !all.is_empty()),
+        "limits of users are empty",
+    )?;
     let room = if catalog.format() < LIMITS_FORMAT {
         0
     } else {
         LIMITS_MAX
     };
-    ensure(records.limits.len() <= room, "there are too many limits")?;
+    ensure(
+        catalog.limits().count() <= room,
+        "there are too many limits",
+    )?;
     let weighed = records.weights.iter().all(|(function, weights)| {
         let of = |id| records.versions.get(id).map(|one| one.function);
         !weights.is_empty() && weights.iter().all(|(id, _)| of(id) == Some(*function))
     });
     ensure(weighed, "a weight is no version's of its function")?;
-    let placed = records.region_policies.iter().all(|(id, region_policy)| {
-        **region_policy != RegionPolicy::Any && records.versions.contains_key(id)
-    });
-    ensure(placed, "no version lives where it may")?;
-    let routed = !records.weights.is_empty() || !records.region_policies.is_empty();
+    let routed = !records.weights.is_empty();
     ensure(
         !routed || catalog.format() >= ROUTES_FORMAT,
         "there are routes before their format",
@@ -109,73 +112,26 @@ pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
         records.shares.is_empty() || catalog.format() >= SHARES_FORMAT,
         "there are shares before their format",
     )?;
-    let mut settings = records.more.iter();
-    let known = settings.all(|(setting, value)| *value != 0 && catalog.has_record_of(*setting));
-    ensure(known, "a setting is nobody's")?;
-    let mut stateless = records.stateless.keys();
+    let functions = records.aliases.keys().chain(records.name_regions.keys());
     ensure(
-        stateless.all(|id| records.versions.contains_key(id)),
-        "no version is stateless",
-    )?;
-    let mut dated = records.key_times.keys();
-    ensure(
-        dated.all(|id| records.keys.contains_key(id)),
-        "the times of a key are nobody's",
-    )?;
-    ensure(
-        records
-            .allowed
-            .keys()
-            .chain(records.user_headers.keys())
-            .all(|id| records.keys.contains_key(id)),
-        "allowed methods and paths, or a user header, belong to no key",
-    )?;
-    ensure(
-        records
-            .user_limits
-            .iter()
-            .all(|(tenant, all)| records.tenants.contains_key(tenant) && !all.is_empty()),
-        "limits of users are empty, or belong to no tenant",
-    )?;
-    let mut trusting = records.parties.values();
-    ensure(
-        trusting.all(|tenant| records.tenants.contains_key(tenant)),
-        "somebody speaks for no tenant",
-    )?;
-    let mut ruled = records.trust_rules.keys().chain(&records.managing);
-    ensure(
-        ruled.all(|party| records.parties.contains_key(party)),
-        "rules belong to no trust",
-    )?;
-    let routing = &records.routing;
-    let mut functions = routing
-        .aliases
-        .keys()
-        .chain(routing.name_regions.keys())
-        .chain(records.function_epochs.keys());
-    ensure(
-        functions.all(|id| records.functions.contains_key(id))
-            && routing
-                .interfaces
+        functions
+            .chain(records.function_epochs.keys())
+            .all(|id| records.functions.contains_key(id))
+            && records
+                .models
                 .keys()
-                .chain(routing.version_names.keys())
-                .chain(records.models.keys())
                 .all(|id| records.versions.contains_key(id)),
         "a routing record has no function or version",
     )?;
-    let access = !records.trust_rules.is_empty()
-        || records.incarnation.is_some()
-        || *routing != Routing::default()
+    let access = records.incarnation.is_some()
+        || !records.aliases.is_empty()
+        || !records.name_regions.is_empty()
         || records.token_secret.is_some();
     ensure(
         !access || catalog.format() >= ACCESS_FORMAT,
         "there are records of format 7 before that format",
     )?;
-    let set = records.more.keys().next().is_some()
-        || !records.stateless.is_empty()
-        || !records.dated.is_empty()
-        || !records.key_times.is_empty()
-        || !records.parties.is_empty();
+    let set = !records.dated.is_empty() || !records.parties.is_empty();
     ensure(
         !set || catalog.format() >= SETTINGS_FORMAT,
         "there are settings before their format",

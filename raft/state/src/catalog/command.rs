@@ -8,24 +8,26 @@
 
 pub use super::entities::*;
 pub use super::interface::{Api, Interface, SessionKey};
-pub use super::policy::PolicyChange;
-pub use super::reply::Reply;
-pub use super::setting::Setting;
+pub use super::key::{Key, KeyField};
+pub use super::parts::{PolicyChange, Restrictions, Setting, TrustRules};
+pub use super::reply::{Effect, Reply};
 pub use super::token_secret::TokenSecret;
-pub use super::trust_rules::{Restrictions, SigningKeys, TrustRules};
+pub use super::trust_rules::{SigningKeys, Trust, TrustField};
+pub use super::version::{Version, VersionField};
 
 use crate::member::{DataDirId, Survive, TimingProfile};
+use crate::record::Whole;
 use pontoon_proto::id::{
     FunctionId, GroupId, KeyId, NodeId, RegionId, TenantId, VersionId, WorkerId,
 };
 use serde::{Deserialize, Serialize};
 
-/// A proposal to the catalog.
+/// A proposal to the catalog. The hidden variants belong to formats up to 13; see `split`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Creates a tenant.
     CreateTenant(Tenant),
-    /// Creates a key. Only the hash of its secret is stored.
+    #[doc(hidden)]
     CreateKey(Key),
     /// Revokes a key, which is rejected from the next call on.
     RevokeKey {
@@ -36,15 +38,12 @@ pub enum Command {
     },
     /// Creates a function.
     CreateFunction(Function),
-    /// Creates a version of a function.
+    #[doc(hidden)]
     CreateVersion(Version),
-    /// Activates or deactivates a version.
+    #[doc(hidden)]
     SetVersionState {
-        /// The version.
         id: VersionId,
-        /// The new state.
         state: VersionState,
-        /// The actor in the audit trail.
         actor: String,
     },
     /// Creates a region, with the number, generation and initial voters of its directory.
@@ -146,13 +145,10 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Sets the regions in which a version's sessions may be opened. Needs format 3.
+    #[doc(hidden)]
     SetSpill {
-        /// The version.
         version: VersionId,
-        /// The allowed regions.
         region_policy: RegionPolicy,
-        /// The actor in the audit trail.
         actor: String,
     },
     /// Adds an audit entry for an operator's action on a process, which changes no record. Needs format 3.
@@ -173,13 +169,10 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Sets a numeric setting that is stored beside its record. Needs format 6.
+    #[doc(hidden)]
     Set {
-        /// The setting, with the id of its record.
         setting: Setting,
-        /// The new value. 0 is the default.
         value: u64,
-        /// The actor in the audit trail.
         actor: String,
     },
     /// Applies several commands atomically. Needs format 6.
@@ -187,13 +180,10 @@ pub enum Command {
     /// Restarts the catalog from one node's replica, and raises the format to 6. Entries that this replica
     /// lacks are lost.
     Recover(Recovery),
-    /// Makes a new version stateless: its calls have no sessions. Needs format 6.
+    #[doc(hidden)]
     SetStateless {
-        /// The version.
         version: VersionId,
-        /// The request header, in lower case, whose value selects a call's worker.
         affinity: String,
-        /// The actor in the audit trail.
         actor: String,
     },
     /// Wraps a command with its origin, for the audit trail. Needs format 6.
@@ -232,29 +222,22 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
-    /// Changes the rules of a trust; from format 7 on.
+    #[doc(hidden)]
     SetTrustRules {
-        /// The trust.
         party: TrustedParty,
-        /// Replaces its restrictions, if set.
         restrictions: Option<Restrictions>,
-        /// Replaces the source of its signing keys, if set.
         keys: Option<SigningKeys>,
-        /// The actor in the audit trail.
         actor: String,
     },
     /// Records the catalog incarnation, unless it is set. Needs format 7.
     SetIncarnation(Incarnation),
-    /// Sets the interface of a new version. This and the following commands need format 7 too.
+    #[doc(hidden)]
     SetInterface {
-        /// The version.
         version: VersionId,
-        /// It can't be changed later.
         interface: Interface,
-        /// For the audit trail.
         actor: String,
     },
-    /// Adds or removes an alias of a function.
+    /// Adds or removes an alias of a function. This and the following commands need format 7 too.
     SetAlias {
         /// The function.
         function: FunctionId,
@@ -286,13 +269,10 @@ pub enum Command {
         /// For the audit trail. Without it, an existing secret stays.
         rotated_by: Option<String>,
     },
-    /// Changes the slots or timeouts of a version.
+    #[doc(hidden)]
     ChangePolicy {
-        /// The version.
         version: VersionId,
-        /// The new values.
         change: PolicyChange,
-        /// For the audit trail.
         actor: String,
     },
     /// Locks a function's named sessions to a region, unless they have a lock other than `retired`. Needs format 8.
@@ -306,13 +286,10 @@ pub enum Command {
         /// The proposer's wall clock, in milliseconds since 1970.
         unix_ms: u64,
     },
-    /// Routes a version's calls by the models of its workers. Needs format 8.
+    #[doc(hidden)]
     SetModels {
-        /// The version, which has the API `openai`.
         version: VersionId,
-        /// The allowed models; empty for all.
         only: Vec<String>,
-        /// The actor in the audit trail.
         actor: String,
     },
     /// Records the models of a worker. Needs format 8.
@@ -326,13 +303,10 @@ pub enum Command {
         /// Dead workers of the version, whose lists are removed.
         gone: Vec<WorkerId>,
     },
-    /// Limits a client key to methods and paths. Needs format 8.
+    #[doc(hidden)]
     SetAllow {
-        /// The key.
         key: KeyId,
-        /// Rules such as `POST /v1/chat/*`.
         rules: Vec<String>,
-        /// The actor in the audit trail.
         actor: String,
     },
     /// Records a step towards a host's public certificate. Needs format 8.
@@ -361,16 +335,13 @@ pub enum Command {
         /// For the audit trail.
         actor: String,
     },
-    /// Sets whether a trust's callers may use the management routes of model servers. Needs format 13.
+    #[doc(hidden)]
     SetTrustManage {
-        /// The trust.
         party: TrustedParty,
-        /// False limits them to the inference routes.
         may_manage: bool,
-        /// For the audit trail.
         actor: String,
     },
-    /// Changes the limits of a tenant's users. This and the next command need format 13.
+    /// Changes the limits of a tenant's users. Needs format 13.
     SetUserLimit {
         /// The tenant.
         tenant: TenantId,
@@ -381,15 +352,81 @@ pub enum Command {
         /// For the audit trail.
         actor: String,
     },
-    /// Lets a client key name its user in a header.
+    #[doc(hidden)]
     SetUserHeader {
-        /// The key.
         key: KeyId,
-        /// The header's name, in lower case.
         header: String,
+        actor: String,
+    },
+    /// Creates a version. This and the following commands need format 14; see [`super::Catalog::for_log`].
+    AddVersion(Box<Whole<Version>>),
+    /// Creates a key.
+    AddKey(Box<Whole<Key>>),
+    /// Sets fields of a version.
+    ChangeVersion {
+        /// The version.
+        id: VersionId,
+        /// The new values.
+        fields: Vec<VersionField>,
         /// For the audit trail.
         actor: String,
     },
+    /// Sets fields of a key.
+    ChangeKey {
+        /// The key.
+        id: KeyId,
+        /// The new values.
+        fields: Vec<KeyField>,
+        /// For the audit trail.
+        actor: String,
+    },
+    /// Sets fields of a trust.
+    ChangeTrust {
+        /// The trust.
+        party: TrustedParty,
+        /// The new values.
+        fields: Vec<TrustField>,
+        /// For the audit trail.
+        actor: String,
+    },
+    /// Suspends or resumes a tenant.
+    SetSuspended {
+        /// The tenant.
+        tenant: TenantId,
+        /// Whether its calls are rejected.
+        suspended: bool,
+        /// For the audit trail.
+        actor: String,
+    },
+}
+
+impl From<Version> for Command {
+    fn from(version: Version) -> Self {
+        Self::AddVersion(Box::new(Whole(version)))
+    }
+}
+
+impl From<Key> for Command {
+    fn from(key: Key) -> Self {
+        Self::AddKey(Box::new(Whole(key)))
+    }
+}
+
+impl Command {
+    /// The commands that revoke a key. With `abort_at`, in milliseconds since 1970, they also abort its calls.
+    pub fn revocation(id: KeyId, abort_at: Option<u64>, actor: &str) -> Vec<Self> {
+        let actor = || actor.to_owned();
+        let fields = vec![KeyField::AbortedAt(abort_at)];
+        let abort = abort_at.map(|_| Self::ChangeKey {
+            id,
+            fields,
+            actor: actor(),
+        });
+        [Self::RevokeKey { id, actor: actor() }]
+            .into_iter()
+            .chain(abort)
+            .collect()
+    }
 }
 
 /// The catalog incarnation, which identifies one bootstrap of a cluster. The cluster id can't: it hashes the configuration.
@@ -416,15 +453,6 @@ pub struct Origin {
     pub subject: String,
     /// The IP address and port of the requester.
     pub address: String,
-}
-
-/// The times of a key's creation and last use, in seconds since 1970. 0 means unknown.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeyTimes {
-    /// The earliest creation time that was reported.
-    pub created: u64,
-    /// The last known use. Never decreases.
-    pub used: u64,
 }
 
 /// A record that operators can rename or delete.
@@ -460,58 +488,8 @@ pub struct HighestNumbers {
     pub region: u16,
 }
 
-/// The regions in which a version's sessions may be opened.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RegionPolicy {
-    /// The entry node's region, or else the nearest one with a free slot.
-    #[default]
-    Any,
-    /// Only the entry node's region.
-    Home,
-    /// Only these regions, tried in this order.
-    Only(Vec<RegionId>),
-}
-
 /// Maximum length of such an entry, in bytes. A verb and a node's name take 100.
 pub const RECORD_MAX: usize = 256;
-
-/// The scope of a limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Limited {
-    /// All sessions of a tenant.
-    Tenant(TenantId),
-    /// The sessions of one version.
-    Version(VersionId),
-}
-
-/// A limit on the number of sessions and the rate of new ones. The default is unlimited.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Limit {
-    /// The maximum number of concurrent sessions, including queued ones. `None` is unlimited.
-    pub sessions: Option<u64>,
-    /// The maximum rate of new sessions. `None` is unlimited.
-    pub rate: Option<Rate>,
-}
-
-/// The refill rate and capacity of a token bucket.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rate {
-    /// New sessions per 1,000 seconds, so that slow rates are whole numbers.
-    pub per_1000s: u64,
-    /// The number of sessions that may be opened in one burst after a pause.
-    pub burst: u64,
-}
-
-/// A change to a limit. `None` keeps a value.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LimitChange {
-    /// Concurrent sessions. 0 removes the limit.
-    pub sessions: Option<u64>,
-    /// New sessions per 1,000 seconds. 0 removes the rate limit and the burst.
-    pub per_1000s: Option<u64>,
-    /// The burst size. For a new rate, it defaults to one second's worth of sessions.
-    pub burst: Option<u64>,
-}
 
 /// The join request of a node with an empty data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -528,17 +506,4 @@ pub struct Admission {
     pub survive: Survive,
     /// The node's record. Its number, boot epoch, region number, `data_dir_id` and data epoch are ignored.
     pub node: Node,
-}
-
-/// A hint that something changed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Effect {
-    /// A region was created, and its voters should start its directory.
-    RegionAdded(RegionId),
-    /// A node was added, or its record changed.
-    NodeChanged(NodeId),
-    /// A key was revoked.
-    KeyRevoked(KeyId),
-    /// A region's setting or generation changed.
-    RegionChanged(RegionId),
 }

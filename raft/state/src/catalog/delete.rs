@@ -1,7 +1,7 @@
 //! The catalog commands that rename and delete tenants, functions and versions. A record can be deleted only if nothing depends
 //! on it.
 
-use super::command::{Entity, Function, Key, KeyKind, Limited, Reply, Setting, Tenant};
+use super::command::{Entity, Function, Key, KeyKind, Reply, Tenant, VersionField};
 use super::{Catalog, Outcome, valid};
 use crate::format::SETTINGS_FORMAT;
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
@@ -24,7 +24,12 @@ impl Catalog {
         match entity {
             Entity::Tenant(id) => self.rename_tenant(index, id, name, actor),
             Entity::Function(id) => self.rename_function(index, id, name, actor),
-            Entity::Version(id) => self.rename_version(index, id, &name, actor),
+            Entity::Version(id) => self.change_version(
+                index,
+                id,
+                vec![VersionField::Name(Some(name.into()))],
+                actor,
+            ),
         }
     }
 
@@ -110,9 +115,9 @@ impl Catalog {
             actor,
             format!("delete tenant {} ({id})", tenant.name),
         );
-        self.records.limits.remove(&Limited::Tenant(id));
+        self.records.tenant_limits.remove(&id);
         self.records.user_limits.remove(&id);
-        self.put_setting(Setting::Suspended(id), 0);
+        self.records.suspended.remove(&id);
         self.indexes.tenant_by_name.remove(&tenant.name);
         self.records.tenants.remove(&id);
         Ok(())
@@ -137,16 +142,14 @@ impl Catalog {
             records.functions.remove(&id);
             records.function_epochs.remove(&id);
             Arc::make_mut(&mut records.acme).remove_function(id);
-            records.routing.aliases.remove(&id);
-            records.routing.name_regions.remove(&id);
+            records.aliases.remove(&id);
+            records.name_regions.remove(&id);
         });
         Ok(())
     }
 
     fn delete_version(&mut self, index: u64, id: VersionId, actor: &str) -> Outcome {
-        let Some(version) = self.version(id).cloned() else {
-            return Err(Reply::NotFound(format!("there is no version {id}")));
-        };
+        let version = Arc::clone(self.existing_version(id)?);
         let weights = self.weights(version.function).iter();
         let weighed = weights.filter(|(weighed, _)| *weighed == id);
         ensure_unused(
@@ -161,9 +164,7 @@ impl Catalog {
         )?;
         let what = format!("delete version {id} of function {}", version.function);
         self.log(index, actor, what);
-        self.remove_settings(id);
-        self.indexes.versions_of.remove(version.function, (), id);
-        self.records.versions.remove(&id);
+        self.put_version(id, None);
         Ok(())
     }
 

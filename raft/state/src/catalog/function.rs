@@ -1,10 +1,10 @@
-//! The catalog commands that create functions and versions, and activate or deactivate versions.
+//! The catalog command that creates functions.
 
-use super::command::{Function, Reply, Version, VersionState};
+use super::command::{Function, Reply};
 use super::tenant::taken;
 use super::{Catalog, Outcome, valid};
 use crate::format::ISOLATION_FORMAT;
-use pontoon_proto::id::{FunctionId, TenantId, VersionId};
+use pontoon_proto::id::{FunctionId, TenantId};
 use std::sync::Arc;
 
 impl Catalog {
@@ -60,56 +60,6 @@ impl Catalog {
         self.change_names(function.id, |records| {
             drop(records.functions.insert(function.id, Arc::new(function)))
         });
-        Ok(())
-    }
-
-    pub(super) fn create_version(&mut self, index: u64, version: Version) -> Outcome {
-        if let Some(known) = self.version(version.id) {
-            // The state is not compared, so that a retry succeeds even after the version was deactivated.
-            let same = (known.function, &known.policy) == (version.function, &version.policy);
-            return if same {
-                Ok(())
-            } else {
-                Err(Reply::Conflict(taken("version", version.id)))
-            };
-        }
-        valid::policy(&version.policy)?;
-        if self.function(version.function).is_none() {
-            return Err(Reply::NotFound(format!(
-                "there is no function {}",
-                version.function
-            )));
-        }
-        let what = format!(
-            "create version {} of function {}",
-            version.id, version.function
-        );
-        self.log(index, &version.actor, what);
-        self.indexes
-            .versions_of
-            .insert(version.function, (), version.id);
-        self.records.versions.insert(version.id, Arc::new(version));
-        Ok(())
-    }
-
-    pub(super) fn set_version_state(
-        &mut self,
-        index: u64,
-        id: VersionId,
-        state: VersionState,
-        actor: &str,
-    ) -> Outcome {
-        let Some(known) = self.version(id) else {
-            return Err(Reply::NotFound(format!("there is no version {id}")));
-        };
-        if known.state != state {
-            let version = Version {
-                state,
-                ..Version::clone(known)
-            };
-            self.log(index, actor, format!("set version {id} {state:?}"));
-            self.records.versions.insert(id, Arc::new(version));
-        }
         Ok(())
     }
 

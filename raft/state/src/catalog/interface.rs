@@ -1,14 +1,11 @@
-//! Stores the *interface* of a version: the parts of a request, such as OpenAI's `model` field or a query parameter, that name
+//! The *interface* of a version: the parts of a request, such as OpenAI's `model` field or a query parameter, that name
 //! its function and session in place of Pontoon's own headers.
 
-use super::reply::Reply;
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
-use crate::format::{ACCESS_FORMAT, ISOLATION_FORMAT};
-use pontoon_proto::id::VersionId;
+use crate::format::ISOLATION_FORMAT;
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use std::sync::Arc;
 
 /// The interface of a version. Exports contain the names of these fields and variants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,76 +52,37 @@ impl fmt::Display for SessionKey {
     }
 }
 
-impl Catalog {
-    /// Whether a version has `--api openai`.
-    pub fn is_openai(&self, version: VersionId) -> bool {
-        self.interface(version)
-            .is_some_and(|one| one.api == Some(Api::Openai))
+/// For the audit trail.
+impl fmt::Display for Interface {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = [
+            self.api.map(|Api::Openai| "API openai".to_owned()),
+            self.session_header
+                .as_ref()
+                .map(|header| format!("session header {header}")),
+            self.session_key
+                .as_ref()
+                .map(|key| format!("session key {key}")),
+        ];
+        f.write_str(&Vec::from_iter(parts.into_iter().flatten()).join(", "))
     }
+}
 
-    pub(super) fn set_interface(
-        &mut self,
-        index: u64,
-        version: VersionId,
-        interface: Interface,
-        actor: &str,
-    ) -> Outcome {
-        self.in_format(
-            ACCESS_FORMAT,
-            "an API, a session header or a session key needs",
-        )?;
-        if self.version(version).is_none() {
-            return Err(Reply::NotFound(format!("there is no version {version}")));
-        }
-        match self.interface(version) {
-            Some(known) if **known == interface => return Ok(()),
-            Some(_) => {
-                return Err(Reply::Conflict(format!(
-                    "version {version} has another interface: create a new version"
-                )));
-            }
-            None => {}
-        }
-        let mut parts = Vec::new();
-        if interface.api.is_some() {
-            parts.push("API openai".to_owned());
-        }
+impl Catalog {
+    pub(super) fn validate_interface(&self, interface: &Interface) -> Outcome {
         if let Some(header) = &interface.session_header {
             valid::name("the name of a session header", header)?;
-            parts.push(format!("session header {header}"));
         }
-        if let Some(key) = &interface.session_key {
-            match key {
-                SessionKey::Query(name) | SessionKey::Header(name) => {
-                    valid::name("the name of a session key", name)?;
-                }
-                SessionKey::Path(_) | SessionKey::Subject => {
-                    self.in_format(ISOLATION_FORMAT, "this session key needs")?;
-                }
+        match &interface.session_key {
+            Some(SessionKey::Query(name) | SessionKey::Header(name)) => {
+                valid::name("the name of a session key", name)
             }
-            parts.push(format!("session key {key}"));
+            Some(SessionKey::Path(_) | SessionKey::Subject) => {
+                self.in_format(ISOLATION_FORMAT, "this session key needs")
+            }
+            None => ensure(*interface != Interface::default(), || {
+                "an interface must not be empty".to_owned()
+            }),
         }
-        ensure(!parts.is_empty(), || {
-            "an interface must not be empty".to_owned()
-        })?;
-        self.log(
-            index,
-            actor,
-            format!(
-                "set the interface of version {version}: {}",
-                parts.join(", ")
-            ),
-        );
-        self.records
-            .routing
-            .interfaces
-            .insert(version, Arc::new(interface));
-        self.index_interface(version);
-        Ok(())
-    }
-
-    /// The interface of a version; `None` if it has only Pontoon's own.
-    pub fn interface(&self, version: VersionId) -> Option<&Arc<Interface>> {
-        self.records.routing.interfaces.get(&version)
     }
 }

@@ -2,8 +2,10 @@
 //!
 //! The catalog only stores the limits. The nodes enforce them.
 
-use super::command::{Limit, LimitChange, Limited, Rate, Reply};
+use super::entities::{Limit, LimitChange, Limited, Rate};
+use super::reply::Reply;
 use super::valid::ensure;
+use super::version::VersionField;
 use super::{Catalog, Outcome};
 use crate::format::LIMITS_FORMAT;
 
@@ -29,37 +31,63 @@ impl Catalog {
         actor: &str,
     ) -> Outcome {
         self.in_format(LIMITS_FORMAT, "limits need")?;
-        let known = match of {
-            Limited::Tenant(id) => self.tenant(id).is_some(),
-            Limited::Version(id) => self.version(id).is_some(),
-        };
-        if !known {
-            return Err(Reply::NotFound(format!("there is no {}", name(of))));
-        }
         let before = self.limit(of);
         let after = change.applied_to(before)?;
+        let tenant = match of {
+            Limited::Version(id) => {
+                return self.change_version(index, id, vec![VersionField::Limit(after)], actor);
+            }
+            Limited::Tenant(id) => id,
+        };
+        self.tenant_exists(tenant)?;
         if after == before {
             return Ok(());
         }
+        self.fits_limits(before, after)?;
         if after == Limit::default() {
-            self.records.limits.remove(&of);
+            self.records.tenant_limits.remove(&tenant);
         } else {
-            let room = self.records.limits.len() < LIMITS_MAX;
-            if !room && !self.records.limits.contains_key(&of) {
-                return Err(Reply::Refused(format!(
-                    "the maximum of {LIMITS_MAX} limits is reached: remove one first"
-                )));
-            }
-            self.records.limits.insert(of, after);
+            self.records.tenant_limits.insert(tenant, after);
         }
-        let what = format!("limit {} to {}", name(of), describe(after));
-        self.log(index, actor, what);
+        self.log(index, actor, after.describe(of));
         Ok(())
+    }
+
+    /// Rejects a further limit if there is no room for it.
+    pub(super) fn fits_limits(&self, before: Limit, after: Limit) -> Outcome {
+        let count = self.records.tenant_limits.len() + self.indexes.limited_versions.len();
+        if before == Limit::default() && after != before && count >= LIMITS_MAX {
+            return Err(Reply::Refused(format!(
+                "the maximum of {LIMITS_MAX} limits is reached: remove one first"
+            )));
+        }
+        Ok(())
+    }
+
+    /// The limit on the sessions of a tenant or version. Unlimited by default.
+    pub fn limit(&self, of: Limited) -> Limit {
+        let limit = match of {
+            Limited::Tenant(id) => self.records.tenant_limits.get(&id),
+            Limited::Version(id) => self.version(id).map(|version| &version.limit),
+        };
+        limit.copied().unwrap_or_default()
     }
 
     /// All limits, those of tenants first.
     pub fn limits(&self) -> impl Iterator<Item = (Limited, Limit)> {
-        self.records.limits.iter().map(|(of, limit)| (*of, *limit))
+        let tenants = self
+            .records
+            .tenant_limits
+            .keys()
+            .copied()
+            .map(Limited::Tenant);
+        let versions = self
+            .indexes
+            .limited_versions
+            .iter()
+            .copied()
+            .map(Limited::Version);
+        tenants.chain(versions).map(|of| (of, self.limit(of)))
     }
 }
 
@@ -123,25 +151,25 @@ impl LimitChange {
     }
 }
 
-fn name(of: Limited) -> String {
-    match of {
-        Limited::Tenant(id) => format!("tenant {id}"),
-        Limited::Version(id) => format!("version {id}"),
+impl Limit {
+    /// For the audit trail.
+    pub(super) fn describe(self, of: Limited) -> String {
+        let name = match of {
+            Limited::Tenant(id) => format!("tenant {id}"),
+            Limited::Version(id) => format!("version {id}"),
+        };
+        let sessions = match self.sessions {
+            Some(sessions) => format!("{sessions} sessions"),
+            None => "any number of sessions".into(),
+        };
+        let rate = match self.rate {
+            Some(Rate { per_1000s, burst }) => {
+                let whole = per_1000s / 1000;
+                let part = per_1000s % 1000;
+                format!("{whole}.{part:03} new ones per second and {burst} at once")
+            }
+            None => "any rate".into(),
+        };
+        format!("limit {name} to {sessions}, {rate}")
     }
-}
-
-fn describe(limit: Limit) -> String {
-    let sessions = match limit.sessions {
-        Some(sessions) => format!("{sessions} sessions"),
-        None => "any number of sessions".into(),
-    };
-    let rate = match limit.rate {
-        Some(Rate { per_1000s, burst }) => {
-            let whole = per_1000s / 1000;
-            let part = per_1000s % 1000;
-            format!("{whole}.{part:03} new ones per second and {burst} at once")
-        }
-        None => "any rate".into(),
-    };
-    format!("{sessions}, {rate}")
 }

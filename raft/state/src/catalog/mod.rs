@@ -18,23 +18,21 @@ mod function;
 mod image;
 mod interface;
 mod key;
-mod key_spec;
 mod limit;
 mod model_index;
 mod models;
 mod name_region;
 mod node;
-mod policy;
+mod parts;
 mod public;
 pub mod recovery;
 mod region;
 mod reply;
 mod resource;
 pub mod route;
-mod setting;
 mod settings;
 mod share;
-mod stateless;
+mod split;
 mod tenant;
 mod token_secret;
 mod trust;
@@ -42,8 +40,7 @@ mod trust_rules;
 mod user_header;
 mod user_limit;
 mod valid;
-mod version_name;
-mod version_spec;
+mod version;
 
 #[cfg(test)]
 mod tests;
@@ -52,7 +49,6 @@ use audit::AuditWithOrigin;
 
 pub use allow::{INFERENCE, rule_covers, validate_rules};
 pub use audit::Audit;
-pub use key_spec::{KeyHash, KeySpec};
 pub use limit::LIMITS_MAX;
 pub use models::{Claim, Model, ModelList, Models, base_name, is_model_name, list_has};
 pub use name_region::NameRegion;
@@ -63,16 +59,13 @@ pub use share::GUESTS_MAX;
 pub use trust::PARTIES_MAX;
 pub use trust_rules::JWKS_MAX;
 pub use valid::SPAN_MS_MAX;
-pub use version_spec::{Regions, SpecError, VersionChange, VersionSpec};
 
 use crate::machine::{Clock, Machine};
 use crate::maps::{ByOwner, SortedMap};
 use command::{
-    Command, Effect, Function, Incarnation, Interface, Key, KeyTimes, Limit, Limited, Node, Origin,
-    Region, RegionPolicy, Reply, Setting, Tenant, TokenSecret, TrustRules, TrustedParty,
-    UserLimits, Version,
+    Command, Effect, Function, Incarnation, Key, Limit, Node, Origin, Region, Reply, Skipped,
+    Tenant, TokenSecret, Trust, TrustedParty, UserLimits, Version,
 };
-use image::Image;
 use imbl::{OrdMap, OrdSet};
 use pontoon_proto::id::{FunctionId, KeyId, NodeId, RegionId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};
@@ -81,8 +74,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 /// The catalog's replicated state.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(from = "Image", into = "Image")]
+#[derive(Clone, Debug, Default)]
 pub struct Catalog {
     records: Records,
     indexes: Indexes,
@@ -104,76 +96,49 @@ struct Records {
     nodes: SortedMap<NodeId, Arc<Node>>,
     settings: Settings,
     audit: Arc<VecDeque<Arc<Audit>>>,
-    /// Only limits other than the default. From `LIMITS_FORMAT` on.
+    /// Only limits other than the default.
     #[serde(skip)]
-    limits: SortedMap<Limited, Limit>,
-    /// Only of functions whose versions have weights. From `ROUTES_FORMAT` on.
+    tenant_limits: OrdMap<TenantId, Limit>,
     #[serde(skip)]
-    weights: OrdMap<FunctionId, Arc<[(VersionId, u32)]>>,
-    /// Only of versions whose regions are restricted. From `ROUTES_FORMAT` on.
-    #[serde(skip)]
-    region_policies: OrdMap<VersionId, Arc<RegionPolicy>>,
-    /// The guest tenants of each shared function. From `SHARES_FORMAT` on.
-    #[serde(skip)]
-    shares: ByOwner<FunctionId, (), TenantId>,
-    /// The settings that are not 0. From `SETTINGS_FORMAT` on.
-    #[serde(skip)]
-    more: SortedMap<Setting, u64>,
-    /// The stateless versions, each with its affinity header. From `SETTINGS_FORMAT` on.
-    #[serde(skip)]
-    stateless: OrdMap<VersionId, Arc<str>>,
-    /// The audit entries after those in `audit`. From `SETTINGS_FORMAT` on.
-    #[serde(skip)]
-    dated: Arc<VecDeque<Arc<AuditWithOrigin>>>,
-    /// Only of keys with a known time. From `SETTINGS_FORMAT` on.
-    #[serde(skip)]
-    key_times: OrdMap<KeyId, KeyTimes>,
-    /// The trusted issuers and accounts, each with its tenant. From `SETTINGS_FORMAT` on.
-    #[serde(skip)]
-    parties: OrdMap<TrustedParty, TenantId>,
-    /// Only of trusts whose rules are not the default. From `ACCESS_FORMAT` on.
-    #[serde(skip)]
-    trust_rules: OrdMap<TrustedParty, Arc<TrustRules>>,
-    /// From `ACCESS_FORMAT` on.
-    #[serde(skip)]
-    incarnation: Option<Incarnation>,
-    /// From `ACCESS_FORMAT` on.
-    #[serde(skip)]
-    routing: Routing,
-    /// With its number. From `ACCESS_FORMAT` on.
-    #[serde(skip)]
-    token_secret: Option<(u64, TokenSecret)>,
-    /// The log index at which a function was created. From `ISOLATION_FORMAT` on.
-    #[serde(skip)]
-    function_epochs: OrdMap<FunctionId, u64>,
-    /// Only of versions with `--models`. From `ISOLATION_FORMAT` on.
-    #[serde(skip)]
-    models: OrdMap<VersionId, Arc<Models>>,
-    /// Only of keys with `--allow`. From `ISOLATION_FORMAT` on.
-    #[serde(skip)]
-    allowed: OrdMap<KeyId, Arc<[String]>>,
-    /// From `ISOLATION_FORMAT` on.
-    #[serde(skip)]
-    acme: Arc<acme::Acme>,
-    /// The trusts whose callers may manage model servers. From `SAFE_DEFAULTS_FORMAT` on.
-    #[serde(skip)]
-    managing: OrdSet<TrustedParty>,
-    /// Never empty for a tenant. From `SAFE_DEFAULTS_FORMAT` on.
+    suspended: OrdSet<TenantId>,
+    /// Never empty for a tenant.
     #[serde(skip)]
     user_limits: OrdMap<TenantId, UserLimits>,
-    /// Only of keys with `--user-header`. From `SAFE_DEFAULTS_FORMAT` on.
+    /// Only of functions whose versions have weights.
     #[serde(skip)]
-    user_headers: OrdMap<KeyId, Arc<str>>,
-}
-
-/// The records by which requests without Pontoon's own headers are routed.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-struct Routing {
-    interfaces: OrdMap<VersionId, Arc<Interface>>,
+    weights: OrdMap<FunctionId, Arc<[(VersionId, u32)]>>,
+    /// The guest tenants of each shared function.
+    #[serde(skip)]
+    shares: ByOwner<FunctionId, (), TenantId>,
     /// Sorted, and never empty.
+    #[serde(skip)]
     aliases: OrdMap<FunctionId, Arc<[String]>>,
+    #[serde(skip)]
     name_regions: OrdMap<FunctionId, NameRegion>,
-    version_names: OrdMap<VersionId, Arc<str>>,
+    /// The log index at which a function was created.
+    #[serde(skip)]
+    function_epochs: OrdMap<FunctionId, u64>,
+    /// The reports of the workers of each version with `--models`.
+    #[serde(skip)]
+    models: OrdMap<VersionId, Arc<Models>>,
+    #[serde(skip)]
+    parties: OrdMap<TrustedParty, Arc<Trust>>,
+    /// The audit entries after those in `audit`.
+    #[serde(skip)]
+    dated: Arc<VecDeque<Arc<AuditWithOrigin>>>,
+    /// The generations that recoveries have started.
+    #[serde(skip)]
+    generations: OrdSet<u64>,
+    /// The highest number of each kind that a recovery has skipped.
+    #[serde(skip)]
+    skipped: OrdMap<Skipped, u64>,
+    #[serde(skip)]
+    incarnation: Option<Incarnation>,
+    /// With its number.
+    #[serde(skip)]
+    token_secret: Option<(u64, TokenSecret)>,
+    #[serde(skip)]
+    acme: Arc<acme::Acme>,
 }
 
 /// Lookup tables that are derived from the records.
@@ -183,6 +148,7 @@ struct Indexes {
     key_by_hash: OrdMap<[u8; 32], KeyId>,
     functions_of: ByOwner<TenantId, (), FunctionId>,
     versions_of: ByOwner<FunctionId, (), VersionId>,
+    limited_versions: OrdSet<VersionId>,
     /// Names and aliases, by the function's own tenant.
     function_by_name: OrdSet<(TenantId, String, FunctionId)>,
     shared_with: ByOwner<TenantId, (), FunctionId>,
@@ -220,6 +186,12 @@ impl Indexes {
                 .values()
                 .map(|one| (one.function, (), one.id))
                 .collect(),
+            limited_versions: records
+                .versions
+                .values()
+                .filter(|one| one.limit != Limit::default())
+                .map(|one| one.id)
+                .collect(),
             function_by_name: records
                 .functions
                 .values()
@@ -238,7 +210,7 @@ impl Indexes {
             public_keys: records
                 .keys
                 .values()
-                .filter_map(|key| records.public_entry(key))
+                .filter_map(|key| key.public_entry())
                 .collect(),
             keys_of: records
                 .keys
@@ -277,18 +249,26 @@ impl Machine for Catalog {
         effects: &mut Vec<Effect>,
     ) -> Reply {
         self.records.clock = self.records.clock.advanced_to(now);
-        if let Err(refused) = self.check_format(&command) {
-            return refused;
-        }
         let outcome = match command {
             Command::CreateTenant(tenant) => self.create_tenant(index, tenant),
-            Command::CreateKey(key) => self.create_key(index, key),
+            Command::AddKey(key) => self.add_key(index, &key.0),
+            Command::ChangeKey { id, fields, actor } => self.change_key(index, id, fields, &actor),
             Command::RevokeKey { id, actor } => self.revoke_key(index, id, &actor, effects),
             Command::CreateFunction(function) => self.create_function(index, function),
-            Command::CreateVersion(version) => self.create_version(index, version),
-            Command::SetVersionState { id, state, actor } => {
-                self.set_version_state(index, id, state, &actor)
+            Command::AddVersion(version) => self.add_version(index, &version.0),
+            Command::ChangeVersion { id, fields, actor } => {
+                self.change_version(index, id, fields, &actor)
             }
+            Command::ChangeTrust {
+                party,
+                fields,
+                actor,
+            } => self.change_trust(index, &party, fields, &actor),
+            Command::SetSuspended {
+                tenant,
+                suspended,
+                actor,
+            } => self.set_suspended(index, tenant, suspended, &actor),
             Command::AddRegion(region) => self.add_region(index, region, effects),
             Command::PutNode(node) => self.put_node(node, effects),
             Command::Tick => Ok(()),
@@ -329,11 +309,6 @@ impl Machine for Catalog {
                 weights,
                 actor,
             } => self.set_weights(index, function, weights, &actor),
-            Command::SetSpill {
-                version,
-                region_policy,
-                actor,
-            } => self.set_region_policy(index, version, region_policy, &actor),
             Command::Record { what, actor } => self.record(index, what, &actor),
             Command::SetShare {
                 function,
@@ -341,18 +316,8 @@ impl Machine for Catalog {
                 shared,
                 actor,
             } => self.set_share(index, function, tenant, shared, &actor),
-            Command::Set {
-                setting,
-                value,
-                actor,
-            } => self.set(index, setting, value, &actor),
             Command::All(commands) => return self.all(index, now, commands, effects),
             Command::Recover(recovery) => self.recover(index, recovery),
-            Command::SetStateless {
-                version,
-                affinity,
-                actor,
-            } => self.set_stateless(index, version, &affinity, &actor),
             Command::By { origin, command } => {
                 return self
                     .by(index, now, origin, *command, effects)
@@ -371,18 +336,7 @@ impl Machine for Catalog {
                 trusted,
                 actor,
             } => self.set_trust(index, party, tenant, trusted, &actor),
-            Command::SetTrustRules {
-                party,
-                restrictions,
-                keys,
-                actor,
-            } => self.set_trust_rules(index, party, restrictions, keys, &actor),
             Command::SetIncarnation(incarnation) => self.set_incarnation(incarnation),
-            Command::SetInterface {
-                version,
-                interface,
-                actor,
-            } => self.set_interface(index, version, interface, &actor),
             Command::SetAlias {
                 function,
                 alias,
@@ -397,11 +351,6 @@ impl Machine for Catalog {
                 region,
                 unix_ms,
             } => self.move_names(function, retired, region, unix_ms),
-            Command::SetModels {
-                version,
-                only,
-                actor,
-            } => self.set_models(index, version, only, &actor),
             Command::ListModels {
                 version,
                 worker,
@@ -419,29 +368,16 @@ impl Machine for Catalog {
                 actor,
             } => self.forget_model(index, version, &model, &actor),
             Command::Acme { host, step } => self.acme_step(host, step),
-            Command::SetAllow { key, rules, actor } => self.set_allow(index, key, rules, &actor),
             Command::SetTokenSecret { secret, rotated_by } => {
                 self.set_token_secret(index, secret, rotated_by.as_deref())
             }
-            Command::ChangePolicy {
-                version,
-                change,
-                actor,
-            } => self.change_policy(index, version, change, &actor),
-            Command::SetTrustManage {
-                party,
-                may_manage,
-                actor,
-            } => self.set_trust_manage(index, party, may_manage, &actor),
             Command::SetUserLimit {
                 tenant,
                 subject,
                 change,
                 actor,
             } => self.set_user_limit(index, tenant, subject, change, &actor),
-            Command::SetUserHeader { key, header, actor } => {
-                self.set_user_header(index, key, &header, &actor)
-            }
+            part => self.apply_part(index, part),
         };
         outcome.err().unwrap_or(Reply::Done)
     }
@@ -454,6 +390,10 @@ impl Machine for Catalog {
                 command,
                 Command::RevokeKey { .. }
                     | Command::Delete { .. }
+                    | Command::ChangeKey { .. }
+                    | Command::ChangeTrust { .. }
+                    | Command::ChangeVersion { .. }
+                    | Command::SetSuspended { .. }
                     | Command::Set { .. }
                     | Command::SetAllow { .. }
                     | Command::SetShare { .. }
@@ -579,11 +519,6 @@ impl Catalog {
     pub fn versions_of(&self, function: FunctionId) -> impl Iterator<Item = &Arc<Version>> {
         let versions = self.indexes.versions_of.of(function);
         versions.filter_map(|(_, id)| self.version(id))
-    }
-
-    /// The limit on the sessions of a tenant or version. Unlimited by default.
-    pub fn limit(&self, of: Limited) -> Limit {
-        self.records.limits.get(&of).copied().unwrap_or_default()
     }
 
     /// A region by its number, even if it was removed.

@@ -1,6 +1,6 @@
 //! Indexes a tenant's functions by their API and their models, so that routing a call does not visit its other functions.
 
-use super::command::{Api, Function, Version};
+use super::command::Function;
 use super::{Catalog, Claim, Models, Records, base_name};
 use crate::maps::ByOwner;
 use imbl::OrdSet;
@@ -24,13 +24,15 @@ pub(super) struct ModelIndex {
 impl ModelIndex {
     pub(super) fn of(records: &Records) -> Self {
         let mut index = Self::default();
-        for (id, interface) in &records.routing.interfaces {
-            let Some(function) = records.function_of_version(*id) else {
+        for (id, version) in records
+            .versions
+            .iter()
+            .filter(|(_, version)| version.is_openai())
+        {
+            let Some(function) = records.functions.get(&version.function) else {
                 continue;
             };
-            if interface.api == Some(Api::Openai) {
-                index.openai.insert(function.tenant, (), function.id);
-            }
+            index.openai.insert(function.tenant, (), function.id);
             index.replace_claims(function, *id, None, records.models.get(id));
         }
         index
@@ -99,18 +101,18 @@ impl Catalog {
         }
     }
 
-    /// Updates the index after a version has gained or lost its interface.
-    pub(super) fn index_interface(&mut self, version: VersionId) {
-        let Some(function) = self.records.function_of_version(version) else {
+    /// Updates the index after a version of a function has changed.
+    pub(super) fn index_api(&mut self, function: FunctionId) {
+        let Some(tenant) = self.function(function).map(|function| function.tenant) else {
             return;
         };
-        let is_openai = |one: &Arc<Version>| self.is_openai(one.id);
-        if self.is_openai(version) || self.versions_of(function.id).any(is_openai) {
-            let index = &mut self.indexes.models;
-            index.openai.insert(function.tenant, (), function.id);
+        if self
+            .versions_of(function)
+            .any(|version| version.is_openai())
+        {
+            self.indexes.models.openai.insert(tenant, (), function);
         } else {
-            let index = &mut self.indexes.models;
-            index.openai.remove(function.tenant, (), function.id);
+            self.indexes.models.openai.remove(tenant, (), function);
         }
     }
 

@@ -4,10 +4,10 @@
 //! The lists are replicated so that every node routes by them. The models of departed workers are remembered, so that their calls
 //! wait (C-SCH-5).
 
-use super::command::{Api, Reply};
+use super::reply::Reply;
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
-use crate::format::{MODELS_FORMAT, REMEMBERED_MODELS_FORMAT};
+use crate::format::REMEMBERED_MODELS_FORMAT;
 use imbl::{OrdMap, Vector};
 use pontoon_proto::id::{VersionId, WorkerId};
 use pontoon_proto::{MODEL_LIST_BYTES_MAX, MODEL_NAME_MAX, MODELS_MAX};
@@ -39,7 +39,7 @@ pub type ModelList = Option<Arc<[Model]>>;
 /// The models of one version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Models {
-    only: Arc<[String]>,
+    pub(super) only: Arc<[String]>,
     by_worker: OrdMap<WorkerId, ModelList>,
     /// From format 9 on, in a later part of the catalog's image.
     #[serde(skip)]
@@ -50,7 +50,7 @@ pub struct Models {
 }
 
 /// The models that only departed workers have listed, by [`base_name`]. Each has the time of the departure, in seconds since 1970.
-type Remembered = OrdMap<String, (Model, u64)>;
+pub(super) type Remembered = OrdMap<String, (Model, u64)>;
 
 /// The reason why a version takes calls for a model, the strongest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -92,6 +92,13 @@ fn size(list: &ModelList) -> usize {
 }
 
 impl Models {
+    pub(super) fn new(only: Arc<[String]>) -> Self {
+        Self {
+            only,
+            ..Self::default()
+        }
+    }
+
     /// The models of `--models A,B`; empty for `auto`.
     pub fn only(&self) -> &[String] {
         &self.only
@@ -208,49 +215,28 @@ fn is_expired(since: u64, unix: u64) -> bool {
     unix.saturating_sub(since) >= REMEMBERED_FOR
 }
 
-impl Catalog {
-    pub(super) fn set_models(
-        &mut self,
-        index: u64,
-        version: VersionId,
-        only: Vec<String>,
-        actor: &str,
-    ) -> Outcome {
-        self.in_format(MODELS_FORMAT, "models need")?;
-        let api = self.interface(version).and_then(|interface| interface.api);
-        ensure(api == Some(Api::Openai), || {
-            "models need a version with the API openai".to_owned()
-        })?;
-        match self.models(version) {
-            Some(known) if *known.only == only => return Ok(()),
-            Some(_) => {
-                return Err(Reply::Conflict(format!(
-                    "version {version} has other models: create a new version"
-                )));
-            }
-            None => {}
-        }
-        ensure(only.len() <= MODELS_MAX, || {
-            format!("a version can have at most {MODELS_MAX} models")
-        })?;
-        for name in &only {
-            valid::filled("the name of a model", name)?;
-        }
-        let what = match only.len() {
-            0 => "auto".to_owned(),
-            1..=3 => only.join(", "),
-            count => format!("{} and {} more", only[0], count - 1),
-        };
-        let what = format!("set the models of version {version}: {what}");
-        self.log(index, actor, what);
-        let models = Models {
-            only: only.into(),
-            ..Models::default()
-        };
-        self.put_models(version, Some(models));
-        Ok(())
-    }
+/// Validates the models that a version allows.
+pub(super) fn validate_allowed(is_openai: bool, only: &[String]) -> Outcome {
+    ensure(is_openai, || {
+        "models need a version with the API openai".to_owned()
+    })?;
+    ensure(only.len() <= MODELS_MAX, || {
+        format!("a version can have at most {MODELS_MAX} models")
+    })?;
+    only.iter()
+        .try_for_each(|name| valid::filled("the name of a model", name))
+}
 
+/// The allowed models, for the audit trail.
+pub(super) fn describe(only: &[String]) -> String {
+    match only.len() {
+        0 => "auto".to_owned(),
+        1..=3 => only.join(", "),
+        count => format!("{} and {} more", only[0], count - 1),
+    }
+}
+
+impl Catalog {
     pub(super) fn list_models(
         &mut self,
         version: VersionId,

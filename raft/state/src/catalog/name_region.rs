@@ -6,7 +6,7 @@
 //! Before format 9, the sessions live in that region too. The lock is then released after its directory has confirmed that it has no
 //! names of the function, and that it rejects those of this lock from then on.
 
-use super::command::{RegionPolicy, Reply, VersionState};
+use super::command::{RegionPolicy, Reply, Version, VersionState};
 use super::recovery::FOUNDED;
 use super::{Catalog, Outcome};
 use crate::format::{ACCESS_FORMAT, CLAIMS_FORMAT, ISOLATION_FORMAT};
@@ -60,7 +60,7 @@ impl Catalog {
     }
 
     fn lock(&mut self, function: FunctionId, region: RegionId, unix_ms: u64) {
-        let locks = &mut self.records.routing.name_regions;
+        let locks = &mut self.records.name_regions;
         let epoch = locks
             .get(&function)
             .map_or(0, |last| last.epoch.saturating_add(1))
@@ -77,7 +77,7 @@ impl Catalog {
 
     pub(super) fn unlock_names(&mut self, function: FunctionId, epoch: u64) -> Outcome {
         self.in_format(ACCESS_FORMAT, "named sessions need")?;
-        if let Some(lock) = self.records.routing.name_regions.get_mut(&function) {
+        if let Some(lock) = self.records.name_regions.get_mut(&function) {
             lock.released |= lock.epoch == epoch;
         }
         Ok(())
@@ -86,14 +86,11 @@ impl Catalog {
     /// Rejects regions for a version that may exclude the region of its function's named sessions.
     pub(super) fn keeps_name_region(
         &self,
-        version: VersionId,
+        version: &Version,
         region_policy: &RegionPolicy,
     ) -> Outcome {
-        let function = self
-            .version(version)
-            .filter(|_| !self.stateless(version) && self.format() < CLAIMS_FORMAT)
-            .map(|version| version.function);
-        let Some(lock) = function.and_then(|function| self.name_region(function)) else {
+        let applies = !version.is_stateless() && self.format() < CLAIMS_FORMAT;
+        let Some(lock) = self.name_region(version.function).filter(|_| applies) else {
             return Ok(());
         };
         match region_policy {
@@ -108,7 +105,7 @@ impl Catalog {
 
     /// Starts a new epoch for the names of a recovered region, whose directory may have lost claims.
     pub(super) fn renew_names(&mut self, region: RegionId) {
-        let locks = self.records.routing.name_regions.clone();
+        let locks = self.records.name_regions.clone();
         for (function, lock) in locks {
             if self.format() >= CLAIMS_FORMAT && lock.region == region && !lock.released {
                 self.lock(function, region, 0);
@@ -127,7 +124,7 @@ impl Catalog {
 
     /// The region to which a function's named sessions are locked.
     pub fn name_region(&self, function: FunctionId) -> Option<NameRegion> {
-        let lock = self.records.routing.name_regions.get(&function)?;
+        let lock = self.records.name_regions.get(&function)?;
         let exists = self
             .region(lock.region)
             .is_some_and(|region| !region.is_removed);

@@ -1,9 +1,9 @@
 //! Public keys, which have no secret: a request without a credential runs as the one whose rules it matches (`--public`, C-PUB).
 
 use super::allow::{INFERENCE, rules_overlap};
-use super::command::{Key, KeyKind, Reply, Setting};
+use super::command::{Key, KeyKind, Reply};
 use super::valid::ensure;
-use super::{Catalog, Outcome, Records};
+use super::{Catalog, Outcome};
 use pontoon_proto::id::{FunctionId, KeyId};
 use std::sync::Arc;
 
@@ -25,23 +25,20 @@ impl Key {
             _ => None,
         }
     }
-}
 
-impl Records {
-    /// The entry of a key in the index of public keys, if it is one and is not revoked.
-    pub(super) fn public_entry(&self, key: &Key) -> Option<(FunctionId, (), KeyId)> {
-        let is_open = !key.revoked && self.more.get(&Setting::Public(key.id)).is_some();
-        Some((key.only_function().filter(|_| is_open)?, (), key.id))
+    /// Its entry in the index of public keys, if it is one and is not revoked.
+    pub(super) fn public_entry(&self) -> Option<(FunctionId, (), KeyId)> {
+        let is_open = self.public && !self.revoked;
+        Some((self.only_function().filter(|_| is_open)?, (), self.id))
     }
 }
 
 impl Catalog {
-    /// Checks that a key may become public, and adds it to the index.
-    pub(super) fn make_public(&mut self, id: KeyId) -> Outcome {
-        self.client_key_exists(id)?;
-        let key = self.key(id).filter(|key| key.hash == public_hash(id));
-        let key =
-            key.ok_or_else(|| Reply::Invalid("a key with a secret can't be public".to_owned()))?;
+    /// Checks that a key may become public.
+    pub(super) fn validate_public(&self, key: &Key) -> Outcome {
+        ensure(key.hash == public_hash(key.id), || {
+            "a key with a secret can't be public".to_owned()
+        })?;
         let is_own = |function: &FunctionId| {
             let owner = self.function(*function).map(|one| one.tenant);
             matches!(key.kind, KeyKind::Client { tenant, .. } if owner == Some(tenant))
@@ -49,7 +46,7 @@ impl Catalog {
         let function = key.only_function().filter(is_own).ok_or_else(|| {
             Reply::Invalid("a public key needs exactly one function, of its own tenant".to_owned())
         })?;
-        let rules = self.allowed(id);
+        let rules = &key.allow;
         ensure(
             !rules.is_empty() && rules.iter().all(|rule| rule != INFERENCE),
             || {
@@ -57,10 +54,10 @@ impl Catalog {
             },
         )?;
         let excluded = [
-            ("may_mint", self.may_mint(id)),
-            ("manage", self.key_may_manage(id)),
-            ("one_session", self.one_session(id)),
-            ("user_header", self.user_header(id).is_some()),
+            ("may_mint", key.may_mint),
+            ("manage", !key.no_manage),
+            ("one_session", key.one_session),
+            ("user_header", key.user_header.is_some()),
         ];
         if let Some((name, _)) = excluded.iter().find(|(_, is_set)| *is_set) {
             return Err(Reply::Invalid(format!(
@@ -68,21 +65,23 @@ impl Catalog {
             )));
         }
         if !key.revoked {
-            self.check_public_rules(function, id)?;
-            self.indexes.public_keys.insert(function, (), id);
+            self.check_public_rules(function, key)?;
         }
         Ok(())
     }
 
     /// Rejects a key's rules if a request could match them and those of another public key.
-    fn check_public_rules(&self, function: FunctionId, id: KeyId) -> Outcome {
-        let others = Vec::from_iter(self.public_keys(function).filter(|other| other.id != id));
+    fn check_public_rules(&self, function: FunctionId, key: &Key) -> Outcome {
+        let others = Vec::from_iter(
+            self.public_keys(function)
+                .filter(|other| other.id != key.id),
+        );
         ensure(others.len() < PUBLIC_KEYS_MAX, || {
             format!("a function can have at most {PUBLIC_KEYS_MAX} public keys: revoke one")
         })?;
         for other in others {
-            for theirs in self.allowed(other.id) {
-                let mut rules = self.allowed(id).iter();
+            for theirs in &other.allow {
+                let mut rules = key.allow.iter();
                 if let Some(rule) = rules.find(|rule| rules_overlap(rule, theirs)) {
                     return Err(Reply::Conflict(format!(
                         "a request could match both `{rule}` and `{theirs}` of the public key {}: change the rule, or revoke that key",
@@ -92,20 +91,6 @@ impl Catalog {
             }
         }
         Ok(())
-    }
-
-    /// Rejects a change that would give a public key further rights.
-    pub(super) fn ensure_not_public(&self, key: KeyId) -> Outcome {
-        ensure(!self.is_public(key), || {
-            format!(
-                "key {key} is public, so it can't get further rights: create a key with a secret"
-            )
-        })
-    }
-
-    /// Whether a key is public.
-    pub fn is_public(&self, key: KeyId) -> bool {
-        self.setting(Setting::Public(key)) == 1
     }
 
     /// The public keys of a function that are not revoked. They may have expired.

@@ -3,7 +3,7 @@
 //! Entries beyond the end of that replica are lost, including the node numbers, data epochs and region numbers that they assigned. To
 //! keep numbers unique, a recovery skips ahead in each of them, and its generation encodes the node that it started from.
 
-use super::command::{Recovery, Reply, Setting, Skipped};
+use super::command::{Recovery, Reply, Skipped};
 use super::{Catalog, Outcome, Region};
 use crate::format::SETTINGS_FORMAT;
 use pontoon_proto::id::NodeId;
@@ -78,18 +78,11 @@ pub fn kinship(present: u64, mine: &[u64], theirs: &[u64]) -> GenerationRelation
 impl Catalog {
     /// All generations of this catalog, the current one last.
     pub fn generations(&self) -> Vec<u64> {
-        // Scan backwards: generations sort near the end of the map, which may be large.
-        let mut generations = Vec::new();
-        for setting in self.records.more.keys().rev() {
-            match setting {
-                Setting::Generation(generation) => generations.push(*generation),
-                later if *later > Setting::Generation(u64::MAX) => {}
-                _ => break,
-            }
-        }
-        generations.push(FOUNDED);
-        generations.reverse();
-        generations
+        [FOUNDED]
+            .iter()
+            .chain(&self.records.generations)
+            .copied()
+            .collect()
     }
 
     /// The generation for the next recovery of a region's directory.
@@ -151,9 +144,9 @@ impl Catalog {
             ),
         ] {
             let highest = known.unwrap_or(0).max(held).max(self.skipped(skipped));
-            self.put_setting(Setting::Skipped(skipped), highest + room);
+            self.records.skipped.insert(skipped, highest + room);
         }
-        self.put_setting(Setting::Generation(generation), 1);
+        self.records.generations.insert(generation);
         let what = format!("recover the catalog from node {from} under generation {generation}");
         self.log(index, &actor, what);
         Ok(())
@@ -161,6 +154,6 @@ impl Catalog {
 
     /// The highest number of a kind that the lost voters may have assigned.
     pub(super) fn skipped(&self, numbers: Skipped) -> u64 {
-        self.setting(Setting::Skipped(numbers))
+        self.records.skipped.get(&numbers).copied().unwrap_or(0)
     }
 }

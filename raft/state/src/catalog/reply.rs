@@ -1,6 +1,6 @@
 //! The result of a catalog command.
 
-use pontoon_proto::id::NodeId;
+use pontoon_proto::id::{KeyId, NodeId, RegionId};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -43,4 +43,17 @@ impl fmt::Display for Reply {
             | Reply::Removed(text) => f.write_str(text),
         }
     }
+}
+
+/// A hint that something changed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// A region was created, and its voters should start its directory.
+    RegionAdded(RegionId),
+    /// A node was added, or its record changed.
+    NodeChanged(NodeId),
+    /// A key was revoked.
+    KeyRevoked(KeyId),
+    /// A region's setting or generation changed.
+    RegionChanged(RegionId),
 }

@@ -67,7 +67,7 @@ impl Catalog {
         let entries = self.indexes.resources.range((wanted.clone(), first)..);
         let mut resource: Option<Resource<'_>> = None;
         for (_, party) in entries.take_while(|(location, _)| *location == wanted) {
-            let rules = self.trust_rules(party);
+            let rules = self.trust(party)?;
             let TrustedParty::Issuer { issuer, audience } = party else {
                 continue;
             };
@@ -84,7 +84,7 @@ impl Catalog {
             });
             if found.url == audience {
                 found.issuers.push(issuer);
-                for (name, scope) in &rules.restrictions.claims {
+                for (name, scope) in &rules.claims {
                     if name == "scope"
                         && is_quotable(scope)
                         && scope != "offline_access"

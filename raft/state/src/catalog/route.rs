@@ -2,12 +2,11 @@
 //!
 //! The catalog only stores the rules. The entry node applies them.
 
-use super::command::{RegionPolicy, Reply, VersionState};
+use super::command::{RegionPolicy, Reply, Version, VersionState};
 use super::valid::ensure;
 use super::{Catalog, Outcome};
 use crate::format::ROUTES_FORMAT;
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
-use std::sync::Arc;
 
 /// Maximum weight: the smallest share is one in ten thousand.
 pub const WEIGHT_MAX: u32 = 10_000;
@@ -26,7 +25,7 @@ impl Catalog {
         weights: Vec<(VersionId, u32)>,
         actor: &str,
     ) -> Outcome {
-        self.require_routes_format()?;
+        self.in_format(ROUTES_FORMAT, "weights of versions need")?;
         if self.function(function).is_none() {
             return Err(Reply::NotFound(format!("there is no function {function}")));
         }
@@ -77,35 +76,14 @@ impl Catalog {
         })
     }
 
-    pub(super) fn set_region_policy(
-        &mut self,
-        index: u64,
-        version: VersionId,
-        region_policy: RegionPolicy,
-        actor: &str,
-    ) -> Outcome {
-        self.require_routes_format()?;
-        if self.version(version).is_none() {
-            return Err(Reply::NotFound(format!("there is no version {version}")));
-        }
-        if let RegionPolicy::Only(regions) = &region_policy {
+    pub(super) fn validate_regions(&self, version: &Version, regions: &RegionPolicy) -> Outcome {
+        if let RegionPolicy::Only(regions) = regions {
             self.regions_fit(regions)?;
         }
-        if *self.region_policy(version) == region_policy {
+        if version.regions == *regions {
             return Ok(());
         }
-        self.keeps_name_region(version, &region_policy)?;
-        let text = self.describe_region_policy(&region_policy);
-        let what = format!("open sessions of version {version} in {text}");
-        self.log(index, actor, what);
-        if region_policy == RegionPolicy::Any {
-            self.records.region_policies.remove(&version);
-        } else {
-            self.records
-                .region_policies
-                .insert(version, Arc::new(region_policy));
-        }
-        Ok(())
+        self.keeps_name_region(version, regions)
     }
 
     fn regions_fit(&self, regions: &[RegionId]) -> Outcome {
@@ -127,7 +105,7 @@ impl Catalog {
         Ok(())
     }
 
-    fn describe_region_policy(&self, region_policy: &RegionPolicy) -> String {
+    pub(super) fn describe_regions(&self, region_policy: &RegionPolicy) -> String {
         let RegionPolicy::Only(regions) = region_policy else {
             let any = *region_policy == RegionPolicy::Any;
             let text = if any {
@@ -143,10 +121,6 @@ impl Catalog {
         };
         let names: Vec<_> = regions.iter().map(name).collect();
         format!("{} only", names.join(", "))
-    }
-
-    fn require_routes_format(&self) -> Outcome {
-        self.in_format(ROUTES_FORMAT, "weights and regions of versions need")
     }
 
     /// The weights of a function's versions. Empty if it has none.
@@ -167,7 +141,7 @@ impl Catalog {
 
     /// The regions in which a version's sessions may be opened.
     pub fn region_policy(&self, version: VersionId) -> &RegionPolicy {
-        let region_policy = self.records.region_policies.get(&version);
-        region_policy.map_or(&RegionPolicy::Any, AsRef::as_ref)
+        self.version(version)
+            .map_or(&RegionPolicy::Any, |version| &version.regions)
     }
 }

@@ -2,10 +2,12 @@
 //! and the autopilot switch.
 
 use super::audit::CLUSTER;
-use super::command::{Command, Incarnation, Pin, RECORD_MAX, Reply, Setting};
+use super::command::{Command, Incarnation, RECORD_MAX, Reply};
 use super::{Catalog, Outcome};
-use crate::format::{ACCESS_FORMAT, RECORDS_FORMAT, SAFE_DEFAULTS_FORMAT};
+use crate::format::{ACCESS_FORMAT, RECORDS_FORMAT, SAFE_DEFAULTS_FORMAT, WHOLE_RECORDS_FORMAT};
+use crate::machine::Machine as _;
 use crate::member::TimingProfile;
+use crate::record::{Field, Record as _};
 use pontoon_proto::format::{FORMAT, MIN_SERVED_FORMAT};
 use serde::{Deserialize, Serialize};
 
@@ -63,42 +65,60 @@ impl Catalog {
         Ok(())
     }
 
-    /// Rejects a command that a member at the catalog's format may not decode (O-UPG-2). It must not enter the log.
+    /// The form of a command that every member at the catalog's format can decode (O-UPG-2). No other form may enter the log.
     ///
     /// # Errors
     ///
-    /// The reply that rejects it.
-    pub fn check_format(&self, command: &Command) -> Result<(), Reply> {
-        let what = match command {
+    /// If it has a field of a later format.
+    pub fn for_log(&self, command: Command) -> Result<Command, Reply> {
+        match &command {
+            Command::AddVersion(version) => self.check_fields(&version.0.fields_since(0))?,
+            Command::AddKey(key) => self.check_fields(&key.0.fields_since(0))?,
+            Command::ChangeVersion { fields, .. } => self.check_fields(fields)?,
+            Command::ChangeKey { fields, .. } => self.check_fields(fields)?,
+            Command::ChangeTrust { fields, .. } => self.check_fields(fields)?,
+            _ => {}
+        }
+        match command {
             Command::All(commands) => {
-                return commands.iter().try_for_each(|one| self.check_format(one));
+                // An old command may repeat stored values, which an earlier one of the same entry may have changed.
+                let mut scratch = self.clone();
+                let each = commands.into_iter().map(|one| {
+                    let one = scratch.for_log(one)?;
+                    if !self.has_whole_records() {
+                        scratch.apply(0, self.clock(), one.clone(), &mut Vec::new());
+                    }
+                    Ok(one)
+                });
+                each.collect::<Result<_, _>>().map(Command::All)
             }
-            Command::By { command, .. } => return self.check_format(command),
-            Command::CreateVersion(version) if version.policy.pin == Pin::Strict => {
-                "a strict pin needs"
-            }
-            Command::Set {
-                setting: Setting::SharedNames(_),
-                ..
-            } => "private sessions with shared names need",
-            Command::Set {
-                setting: Setting::NoManage(_),
-                ..
-            }
-            | Command::SetTrustManage { .. } => "the setting `manage` needs",
-            Command::Set {
-                setting: Setting::Aborted(_),
-                ..
-            } => "aborting a key's calls needs",
-            Command::Set {
-                setting: Setting::Public(_),
-                ..
-            } => "a public key needs",
-            Command::SetUserLimit { .. } => "limits for users need",
-            Command::SetUserHeader { .. } => "a user header needs",
-            _ => return Ok(()),
-        };
-        self.in_format(SAFE_DEFAULTS_FORMAT, what)
+            _ if self.has_whole_records() => Ok(command),
+            _ => self.lower(command),
+        }
+    }
+
+    /// Applies a command as if it had been proposed, to try it on a copy of the catalog.
+    pub fn try_command(&mut self, index: u64, command: Command) -> Reply {
+        match self.for_log(command) {
+            Ok(command) => self.apply(index, self.clock(), command, &mut Vec::new()),
+            Err(rejection) => rejection,
+        }
+    }
+
+    /// Rejects the fields of later formats.
+    pub(super) fn check_fields(&self, fields: &[impl Field]) -> Outcome {
+        let newer = fields.iter().find(|field| field.since() > self.format());
+        newer.map_or(Ok(()), |field| {
+            self.in_format(
+                field.since(),
+                &format!("the setting `{}` needs", field.name()),
+            )
+        })
+    }
+
+    /// Whether the log has commands with whole records.
+    pub fn has_whole_records(&self) -> bool {
+        self.format() >= WHOLE_RECORDS_FORMAT
     }
 
     /// Whether the entries that are applied now remember forgotten models.

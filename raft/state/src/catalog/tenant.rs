@@ -1,7 +1,9 @@
 //! The catalog command that creates a tenant, the account that owns functions and keys.
 
-use super::command::{Reply, Tenant};
+use super::entities::Tenant;
+use super::reply::Reply;
 use super::{Catalog, Outcome, valid};
+use pontoon_proto::id::TenantId;
 use std::sync::Arc;
 
 impl Catalog {
@@ -44,4 +46,32 @@ impl Catalog {
 /// The error message for an id that already exists with different content.
 pub(super) fn taken(noun: &str, id: impl std::fmt::Display) -> String {
     format!("{noun} {id} already exists with different content")
+}
+
+impl Catalog {
+    pub(super) fn set_suspended(
+        &mut self,
+        index: u64,
+        tenant: TenantId,
+        suspended: bool,
+        actor: &str,
+    ) -> Outcome {
+        self.tenant_exists(tenant)?;
+        if self.suspended(tenant) == suspended {
+            return Ok(());
+        }
+        if suspended {
+            self.records.suspended.insert(tenant);
+            self.log(index, actor, format!("suspend tenant {tenant}"));
+        } else {
+            self.records.suspended.remove(&tenant);
+            self.log(index, actor, format!("resume tenant {tenant}"));
+        }
+        Ok(())
+    }
+
+    /// Whether calls for a tenant are rejected.
+    pub fn suspended(&self, tenant: TenantId) -> bool {
+        self.records.suspended.contains(&tenant)
+    }
 }

@@ -3,13 +3,13 @@
 //!
 //! Each party maps to exactly one tenant, so a caller's tenant is never ambiguous.
 
-use super::command::{Reply, Restrictions, SigningKeys, TrustRules, TrustedParty};
+use super::command::{Reply, Trust, TrustField, TrustedParty};
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome, resource};
-use crate::format::{ACCESS_FORMAT, SETTINGS_FORMAT};
+use crate::format::SETTINGS_FORMAT;
+use crate::record::Record as _;
 use pontoon_proto::id::TenantId;
-use std::ops::Bound;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 /// Maximum number of trusted parties. One has at most 512 bytes, so a full table is 5 MB.
 pub const PARTIES_MAX: usize = 10_000;
@@ -48,8 +48,6 @@ impl Catalog {
                 );
                 self.records.parties.remove(&party);
                 resource::index_entry(&party).map(|entry| self.indexes.resources.remove(&entry));
-                self.records.trust_rules.remove(&party);
-                self.records.managing.remove(&party);
             }
             return Ok(());
         }
@@ -70,110 +68,70 @@ impl Catalog {
         }
         self.log(index, actor, format!("trust {party}, for tenant {tenant}"));
         self.indexes.resources.extend(resource::index_entry(&party));
-        self.records.parties.insert(party, tenant);
+        self.records
+            .parties
+            .insert(party.clone(), Arc::new(Trust::of((party, tenant))));
         Ok(())
     }
 
-    pub(super) fn set_trust_rules(
+    pub(super) fn change_trust(
         &mut self,
         index: u64,
-        party: TrustedParty,
-        restrictions: Option<Restrictions>,
-        keys: Option<SigningKeys>,
+        party: &TrustedParty,
+        fields: Vec<TrustField>,
         actor: &str,
     ) -> Outcome {
-        self.in_format(
-            ACCESS_FORMAT,
-            "restrictions and signing keys of a trust need",
-        )?;
-        if self.tenant_trusting(&party).is_none() {
+        self.check_fields(&fields)?;
+        let Some(before) = self.trust(party).cloned() else {
             return Err(Reply::NotFound(format!("no tenant trusts {party}")));
-        }
-        let before = self.trust_rules(&party);
-        let rules = TrustRules {
-            restrictions: restrictions.unwrap_or_else(|| before.restrictions.clone()),
-            keys: keys.unwrap_or_else(|| before.keys.clone()),
         };
-        rules.validate(&party)?;
-        if rules == **before {
-            return Ok(());
+        let trust = Trust::clone(&before).with(fields);
+        trust.validate()?;
+        let changes = trust.changes_from(&before);
+        if changes
+            .iter()
+            .any(|field| !matches!(field, TrustField::Manage(_)))
+        {
+            let mut what = format!("restrict {party} to {trust}");
+            what.truncate(what.floor_char_boundary(AUDIT_TEXT_MAX));
+            self.log(index, actor, what);
         }
-        let mut what = format!("restrict {party} to {rules}");
-        what.truncate(what.floor_char_boundary(AUDIT_TEXT_MAX));
-        self.log(index, actor, what);
-        if rules == TrustRules::default() {
-            self.records.trust_rules.remove(&party)
-        } else {
-            self.records.trust_rules.insert(party, Arc::new(rules))
-        };
+        if trust.manage != before.manage {
+            let verb = if trust.manage { "allow" } else { "forbid" };
+            self.log(
+                index,
+                actor,
+                format!("{verb} {party} to manage model servers"),
+            );
+        }
+        self.records.parties.insert(party.clone(), Arc::new(trust));
         Ok(())
     }
 
-    pub(super) fn set_trust_manage(
-        &mut self,
-        index: u64,
-        party: TrustedParty,
-        may_manage: bool,
-        actor: &str,
-    ) -> Outcome {
-        if self.tenant_trusting(&party).is_none() {
-            return Err(Reply::NotFound(format!("no tenant trusts {party}")));
-        }
-        if self.trust_may_manage(&party) == may_manage {
-            return Ok(());
-        }
-        let verb = if may_manage { "allow" } else { "forbid" };
-        self.log(
-            index,
-            actor,
-            format!("{verb} {party} to manage model servers"),
-        );
-        if may_manage {
-            self.records.managing.insert(party);
-        } else {
-            self.records.managing.remove(&party);
-        }
-        Ok(())
-    }
-
-    /// Whether a trust's callers may use the management routes of model servers.
-    pub fn trust_may_manage(&self, party: &TrustedParty) -> bool {
-        self.records.managing.contains(party)
-    }
-
-    /// The rules of a trust; the default if it has none.
-    pub fn trust_rules(&self, party: &TrustedParty) -> &Arc<TrustRules> {
-        static DEFAULT: LazyLock<Arc<TrustRules>> = LazyLock::new(Arc::default);
-        self.records.trust_rules.get(party).unwrap_or(&DEFAULT)
+    /// The trust of a party.
+    pub fn trust(&self, party: &TrustedParty) -> Option<&Arc<Trust>> {
+        self.records.parties.get(party)
     }
 
     /// The tenant that trusts a party.
     pub fn tenant_trusting(&self, party: &TrustedParty) -> Option<TenantId> {
-        self.records.parties.get(party).copied()
+        Some(self.trust(party)?.tenant)
     }
 
-    /// All parties with their tenants, issuers first.
-    pub fn parties(&self) -> impl Iterator<Item = (&TrustedParty, TenantId)> {
-        let all = self.records.parties.iter();
-        all.map(|(party, tenant)| (party, *tenant))
+    /// All trusts, those of issuers first.
+    pub fn trusts(&self) -> impl Iterator<Item = &Arc<Trust>> {
+        self.records.parties.values()
     }
 
-    /// The parties after `last`, for paging.
-    pub fn parties_after(
-        &self,
-        last: Option<TrustedParty>,
-    ) -> impl Iterator<Item = (&TrustedParty, TenantId)> {
-        let from = last.map_or(Bound::Unbounded, Bound::Excluded);
-        self.records
-            .parties
-            .range((from, Bound::Unbounded))
-            .map(|(party, tenant)| (party, *tenant))
+    /// The trusts after that of a party, for paging.
+    pub fn trusts_after(&self, last: Option<TrustedParty>) -> impl Iterator<Item = &Arc<Trust>> {
+        super::after(&self.records.parties, last)
     }
 
     /// The parties that a tenant trusts, issuers first.
     pub fn parties_of(&self, tenant: TenantId) -> impl Iterator<Item = &TrustedParty> {
-        let all = self.parties().filter(move |(_, of)| *of == tenant);
-        all.map(|(party, _)| party)
+        let all = self.trusts().filter(move |trust| trust.tenant == tenant);
+        all.map(|trust| &trust.party)
     }
 
     /// Whether any tenant trusts this issuer, for any audience.

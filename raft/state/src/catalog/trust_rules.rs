@@ -1,40 +1,44 @@
-//! The rules of a trust, which lets an external issuer authenticate a tenant's callers: the callers and functions that it is
+//! The record of a trust, which lets an external issuer authenticate a tenant's callers: the callers and functions that it is
 //! restricted to, and the source of its signing keys.
 
-use pontoon_proto::id::FunctionId;
+use super::Outcome;
+use super::entities::TrustedParty;
+use super::valid::{ensure, filled};
+use crate::format::{ACCESS_FORMAT, SAFE_DEFAULTS_FORMAT};
+use crate::record::record;
+use pontoon_proto::id::{FunctionId, TenantId};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
 
 /// Maximum number of subject patterns, of claims and of functions in one trust. Each call of the trust checks them all.
-pub(super) const ITEMS_MAX: usize = 100;
+const ITEMS_MAX: usize = 100;
 
 /// Maximum length of a stored JWK Set, in bytes: 20 RSA keys of 4,096 bits.
 pub const JWKS_MAX: usize = 16 << 10;
 
 /// Maximum length of the URL of a JWK Set, in bytes.
-pub(super) const URI_MAX: usize = 2_048;
+const URI_MAX: usize = 2_048;
 
-/// The rules of one trust. The default accepts every caller, and finds keys by discovery.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct TrustRules {
-    /// The callers and functions that it is limited to.
-    pub restrictions: Restrictions,
-    /// The source of its signing keys.
-    pub keys: SigningKeys,
-}
-
-/// Limits a trust. An empty list restricts nothing.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Restrictions {
-    /// One of these patterns must match the whole subject; `*` matches any text.
-    pub subjects: Vec<String>,
-    /// Names and values of claims, all of which a token must have.
-    pub claims: Vec<(String, String)>,
-    /// The functions that callers may invoke. They need not exist: an import creates trusts first.
-    pub functions: Vec<FunctionId>,
+record! {
+    /// A trust. Without optional fields, it accepts every caller, and finds keys by discovery.
+    pub struct Trust: TrustField {
+        /// The issuer or account.
+        party: TrustedParty,
+        /// The tenant of its callers.
+        tenant: TenantId,
+    } optional {
+        /// Unless it is empty, one of these patterns must match the whole subject; `*` matches any text.
+        subjects: Vec<String> => Subjects(ACCESS_FORMAT),
+        /// Names and values of claims, all of which a token must have.
+        claims: Vec<(String, String)> => Claims(ACCESS_FORMAT),
+        /// The functions that callers may invoke; empty for all. They need not exist: an import creates trusts first.
+        functions: Vec<FunctionId> => Functions(ACCESS_FORMAT),
+        /// The source of its signing keys.
+        keys: SigningKeys => Keys(ACCESS_FORMAT),
+        /// Its callers may use the management routes of model servers.
+        manage: bool => Manage(SAFE_DEFAULTS_FORMAT),
+    }
 }
 
 /// The source of an issuer's signing keys.
@@ -50,7 +54,49 @@ pub enum SigningKeys {
     Jwks(Arc<str>),
 }
 
-impl Restrictions {
+impl Trust {
+    pub(super) fn validate(&self) -> Outcome {
+        let Self {
+            subjects,
+            claims,
+            functions,
+            party,
+            ..
+        } = self;
+        let longest = subjects.len().max(claims.len()).max(functions.len());
+        ensure(longest <= ITEMS_MAX, || {
+            format!(
+                "a trust can have at most {ITEMS_MAX} subjects, {ITEMS_MAX} claims and {ITEMS_MAX} functions"
+            )
+        })?;
+        for subject in subjects {
+            filled("a subject pattern", subject)?;
+        }
+        for (name, value) in claims {
+            filled("a claim's name", name)?;
+            filled("a claim's value", value)?;
+        }
+        let for_tokens = !claims.is_empty() || self.keys != SigningKeys::Discovery;
+        ensure(
+            !for_tokens || matches!(party, TrustedParty::Issuer { .. }),
+            || {
+                "an account has no claims and no signing keys: restrict it by subject or function"
+                    .to_owned()
+            },
+        )?;
+        match &self.keys {
+            SigningKeys::Discovery => Ok(()),
+            SigningKeys::Uri(uri) => ensure(uri.len() <= URI_MAX, || {
+                format!("the URL of a JWK Set must be at most {URI_MAX} bytes")
+            }),
+            SigningKeys::Jwks(set) => ensure(set.len() <= JWKS_MAX, || {
+                format!(
+                    "the keys of a JWK Set must be at most {JWKS_MAX} bytes: remove unused keys, or give its URL"
+                )
+            }),
+        }
+    }
+
     /// Whether a caller with this subject passes the subject patterns.
     pub fn allows_subject(&self, subject: &str) -> bool {
         self.subjects.is_empty()
@@ -79,13 +125,14 @@ fn matches(pattern: &str, text: &str) -> bool {
 }
 
 /// For the audit trail.
-impl fmt::Display for TrustRules {
+impl fmt::Display for Trust {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Restrictions {
+        let Self {
             subjects,
             claims,
             functions,
-        } = &self.restrictions;
+            ..
+        } = self;
         let claims: Vec<String> = claims
             .iter()
             .map(|(name, value)| format!("{name}={value}"))

@@ -1,10 +1,7 @@
 //! The request header in which a front end's key names its user (`--user-header`, C-USR-6).
 
-use super::command::Reply;
+use super::Outcome;
 use super::valid::ensure;
-use super::{Catalog, Outcome};
-use pontoon_proto::id::KeyId;
-use std::sync::Arc;
 
 /// The maximum length of its name, in bytes.
 const NAME_MAX: usize = 128;
@@ -27,7 +24,7 @@ const SECRET_WORDS: [&str; 10] = [
 const RESERVED_PREFIXES: [&str; 5] = ["nvcf-", "x-pontoon-", "function-", "grpc-", "content-"];
 const RESERVED: [&str; 5] = ["host", "connection", "te", "transfer-encoding", "upgrade"];
 
-fn validate(name: &str) -> Outcome {
+pub(super) fn validate(name: &str) -> Outcome {
     let is_allowed =
         |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(&byte);
     ensure(
@@ -55,45 +52,6 @@ fn validate(name: &str) -> Outcome {
     ensure(!is_reserved, || {
         format!("the header {name} has another meaning: choose one with the user's name or id")
     })
-}
-
-impl Catalog {
-    pub(super) fn set_user_header(
-        &mut self,
-        index: u64,
-        key: KeyId,
-        header: &str,
-        actor: &str,
-    ) -> Outcome {
-        self.client_key_exists(key)?;
-        self.ensure_not_public(key)?;
-        validate(header)?;
-        ensure(!self.one_session(key), || {
-            "all users of this key would share its one session: omit one_session or user_header"
-                .to_owned()
-        })?;
-        match self.user_header(key) {
-            Some(known) if **known == *header => return Ok(()),
-            Some(_) => {
-                return Err(Reply::Conflict(format!(
-                    "key {key} names its users in another header: create a new key"
-                )));
-            }
-            None => {}
-        }
-        self.log(
-            index,
-            actor,
-            format!("let key {key} name its users in the header {header}"),
-        );
-        self.records.user_headers.insert(key, header.into());
-        Ok(())
-    }
-
-    /// The header in which a key may name its user, in lower case.
-    pub fn user_header(&self, key: KeyId) -> Option<&Arc<str>> {
-        self.records.user_headers.get(&key)
-    }
 }
 
 #[cfg(test)]

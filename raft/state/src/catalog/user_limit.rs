@@ -23,6 +23,7 @@ impl Catalog {
         change: UserLimitChange,
         actor: &str,
     ) -> Outcome {
+        self.in_format(crate::format::SAFE_DEFAULTS_FORMAT, "limits for users need")?;
         self.tenant_exists(tenant)?;
         valid::text("a subject", &subject)?;
         let mut all = self.user_limits(tenant).cloned().unwrap_or_default();

@@ -1,10 +1,7 @@
 //! Validates the values in catalog commands. Each error names the value and its valid range.
 
 use super::Outcome;
-use super::entities::{TrustedParty, VersionPolicy};
 use super::reply::Reply;
-use super::trust_rules::{ITEMS_MAX, JWKS_MAX, Restrictions, SigningKeys, TrustRules, URI_MAX};
-use crate::machine::SLOTS_MAX;
 
 /// Maximum length of a name, in bytes.
 const NAME_MAX: usize = 128;
@@ -68,73 +65,4 @@ pub(super) fn key_functions(count: usize) -> Outcome {
     ensure(count <= KEY_FUNCTIONS_MAX, || {
         format!("a key may be limited to at most {KEY_FUNCTIONS_MAX} functions, not {count}")
     })
-}
-
-pub(super) fn policy(policy: &VersionPolicy) -> Outcome {
-    let VersionPolicy {
-        slots,
-        window_ms,
-        window_max_ms,
-        idle_ms,
-        wait_ms,
-        ..
-    } = *policy;
-    ensure((1..=SLOTS_MAX).contains(&slots), || {
-        format!("slots must be 1 to {}, not {slots}", SLOTS_MAX)
-    })?;
-    ensure(window_ms <= window_max_ms, || {
-        format!("window_ms {window_ms} must not be above window_max_ms {window_max_ms}")
-    })?;
-    for (what, span) in [
-        ("window_max_ms", window_max_ms),
-        ("idle_ms", idle_ms),
-        ("wait_ms", wait_ms),
-    ] {
-        ensure(span <= SPAN_MS_MAX, || {
-            format!("{what} must be at most {SPAN_MS_MAX}, not {span}")
-        })?;
-    }
-    ensure(idle_ms > 0, || "idle_ms must be at least 1".to_owned())
-}
-
-impl TrustRules {
-    pub(super) fn validate(&self, party: &TrustedParty) -> Outcome {
-        let Restrictions {
-            subjects,
-            claims,
-            functions,
-        } = &self.restrictions;
-        let longest = subjects.len().max(claims.len()).max(functions.len());
-        ensure(longest <= ITEMS_MAX, || {
-            format!(
-                "a trust can have at most {ITEMS_MAX} subjects, {ITEMS_MAX} claims and {ITEMS_MAX} functions"
-            )
-        })?;
-        for subject in subjects {
-            filled("a subject pattern", subject)?;
-        }
-        for (name, value) in claims {
-            filled("a claim's name", name)?;
-            filled("a claim's value", value)?;
-        }
-        let for_tokens = !claims.is_empty() || self.keys != SigningKeys::Discovery;
-        ensure(
-            !for_tokens || matches!(party, TrustedParty::Issuer { .. }),
-            || {
-                "an account has no claims and no signing keys: restrict it by subject or function"
-                    .to_owned()
-            },
-        )?;
-        match &self.keys {
-            SigningKeys::Discovery => Ok(()),
-            SigningKeys::Uri(uri) => ensure(uri.len() <= URI_MAX, || {
-                format!("the URL of a JWK Set must be at most {URI_MAX} bytes")
-            }),
-            SigningKeys::Jwks(set) => ensure(set.len() <= JWKS_MAX, || {
-                format!(
-                    "the keys of a JWK Set must be at most {JWKS_MAX} bytes: remove unused keys, or give its URL"
-                )
-            }),
-        }
-    }
 }

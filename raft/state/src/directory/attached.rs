@@ -8,7 +8,7 @@ use super::command::{DrainReason, SidecarHost};
 use super::worker::{Attachment, Worker};
 use pontoon_proto::id::{FunctionId, KeyId, NodeId, RegionId, VersionId, WorkerId};
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// A stateless worker, as its control stream at this node describes it.
@@ -66,30 +66,24 @@ impl Directory {
             }
         }
         for (&id, local) in attached {
-            let Some(worker) = self.merged(id, local) else {
+            let Some(mut worker) = self.merged(id, local) else {
                 continue;
             };
-            let key = local
+            worker.key = local
                 .key_valid
                 .then_some(local.key)
-                .or(self.worker_key(id))
-                .unwrap_or(local.key);
-            if self.worker(id) == Some(&worker) && self.worker_key(id) == Some(key) {
+                .or(worker.key)
+                .or(Some(local.key));
+            if self.worker(id) == Some(&worker) {
                 continue;
             }
-            let view = view.to_mut();
-            view.put_worker(worker);
-            view.access.keys.insert(id, key);
-            view.access.hosts.insert(id, local.host.clone());
-            view.access
-                .servers
-                .extend(local.server.clone().map(|address| (id, address)));
-            view.access
-                .spares
-                .extend(local.spare_after_ms.map(|after| (id, after)));
-            let contact = view.access.contacts.entry(id).or_default();
+            worker.host = Some(local.host.clone().into());
+            worker.server = local.server.as_deref().map(Arc::from).or(worker.server);
+            worker.spare_after_ms = local.spare_after_ms.or(worker.spare_after_ms);
+            let contact = worker.contact.get_or_insert_default();
             contact.instance = local.instance;
             contact.grace_ms = local.grace_ms;
+            view.to_mut().put_worker(worker);
         }
         view
     }
@@ -103,21 +97,9 @@ impl Directory {
         {
             return None;
         }
-        let mut worker = self
-            .worker_or_dormant(id)
-            .cloned()
-            .unwrap_or_else(|| Worker {
-                id,
-                name: Arc::clone(&local.name),
-                function: local.function,
-                version: local.version,
-                slots: local.slots,
-                attachments: Vec::new(),
-                draining: BTreeSet::new(),
-                failed_links: 0,
-                lost_at: None,
-                lost: false,
-            });
+        let mut worker = self.worker_or_dormant(id).cloned().unwrap_or_else(|| {
+            Worker::new(id, &local.name, local.function, local.version, local.slots)
+        });
         let node = local.stream.at.node;
         worker.attachments.retain(|one| one.at.node != node);
         let place = worker.attachments.partition_point(|one| one.at.node < node);

@@ -1,7 +1,6 @@
 //! Checks a directory's invariants, and compares its indexes with ones rebuilt from the records.
 
 use super::Directory;
-use super::image::Image;
 use super::index::{Indexes, Load};
 use super::session::State;
 use crate::machine::SLOTS_MAX;
@@ -16,44 +15,17 @@ pub(super) fn check(state: &Directory) -> Result<(), String> {
     queues(state)?;
     entries(state)?;
     endings(state)?;
-    ensure(
-        state
-            .access
-            .names
-            .is_consistent(|id| state.sessions.contains_key(id)),
-        || "a name has no session, or several".to_owned(),
-    )?;
-    ensure(state.access.users.is_consistent(state), || {
+    let named = state
+        .sessions
+        .values()
+        .filter(|session| session.name.is_some());
+    ensure(named.count() == state.indexes.names.len(), || {
+        "a name has no session, or several".to_owned()
+    })?;
+    ensure(state.users.is_consistent(state), || {
         "the records of users differ from their sessions".to_owned()
     })?;
-    let mut owned = state
-        .access
-        .owners
-        .keys()
-        .chain(state.access.subjects.keys())
-        .chain(state.access.credentials.keys())
-        .chain(state.access.envelope_keys.keys())
-        .chain(state.access.awaited.keys());
-    let mut keyed = state
-        .access
-        .keys
-        .keys()
-        .chain(state.access.hosts.keys())
-        .chain(state.access.spares.keys())
-        .chain(state.access.servers.keys())
-        .chain(state.access.terms.keys());
-    ensure(
-        owned.all(|id| state.sessions.contains_key(id))
-            && keyed.all(|id| state.workers.contains_key(id))
-            && state
-                .access
-                .contacts
-                .keys()
-                .all(|id| state.workers.contains_key(id)),
-        || "an owner has no session, or a key or a contact has no worker".to_owned(),
-    )?;
-    let fresh = Directory::from(Image::from(state.clone()));
-    indexes(&state.indexes, &fresh.indexes)
+    indexes(&state.indexes, &Indexes::of(state))
 }
 
 fn ensure(holds: bool, broken: impl FnOnce() -> String) -> Result<(), String> {
@@ -184,6 +156,8 @@ fn indexes(kept: &Indexes, fresh: &Indexes) -> Result<(), String> {
     same("blocking", &kept.blocking, &fresh.blocking)?;
     same("lost", &kept.lost, &fresh.lost)?;
     same("dormant", &kept.dormant, &fresh.dormant)?;
+    same("spares", &kept.spares, &fresh.spares)?;
+    same("names", &kept.names, &fresh.names)?;
     same("due", &kept.due, &fresh.due)?;
     same("ends", &kept.ends, &fresh.ends)?;
     same("tombs", &kept.tombstones, &fresh.tombstones)?;

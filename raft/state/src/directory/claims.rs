@@ -30,13 +30,13 @@ fn claim(((name, owner), &(id, end)): (&Scoped, &Claimant)) -> Claim {
 impl Directory {
     /// The claim that keeps this caller from opening a session with a name.
     pub fn claim(&self, name: &Arc<Name>, caller: Owner) -> Option<Claim> {
-        let find = |owner| self.access.claims.get_key_value(&(Arc::clone(name), owner));
+        let find = |owner| self.claims.get_key_value(&(Arc::clone(name), owner));
         find(Some(caller)).or_else(|| find(None)).map(claim)
     }
 
     /// All claims.
     pub fn claims(&self) -> impl Iterator<Item = Claim> {
-        self.access.claims.iter().map(claim)
+        self.claims.iter().map(claim)
     }
 }
 
@@ -45,7 +45,6 @@ impl Step<'_> {
         match self.claim_name(id, claim) {
             Ok(name) => self
                 .state
-                .access
                 .claims
                 .extend(name.map(|name| (name, (id, None)))),
             Err(reply) => return reply,
@@ -59,14 +58,8 @@ impl Step<'_> {
         } in claims
         {
             let key = (name, owner);
-            if self
-                .state
-                .access
-                .claims
-                .get(&key)
-                .is_some_and(|(of, _)| *of == id)
-            {
-                self.state.access.claims.remove(&key);
+            if self.state.claims.get(&key).is_some_and(|(of, _)| *of == id) {
+                self.state.claims.remove(&key);
             }
         }
         Reply::Done
@@ -74,19 +67,13 @@ impl Step<'_> {
 
     /// Keeps the name of a session that is about to end, if its clients may not notice that.
     pub(super) fn keep_name(&mut self, id: RequestId, reason: EndReason) {
-        let binding = self
-            .state
-            .sessions
-            .get(&id)
-            .and_then(|session| session.binding());
-        let access = &mut self.state.access;
         if self.state.format >= CLAIMS_FORMAT
             && matches!(reason, EndReason::Preempted | EndReason::Expired)
-            && let Some(name) = access.names.of(id)
+            && let Some(session) = self.state.sessions.get(&id)
+            && let Some(name) = session.name.as_deref()
         {
-            access
-                .claims
-                .insert(name.clone(), (id, binding.map(|binding| (binding, reason))));
+            let end = session.binding().map(|binding| (binding, reason));
+            self.state.claims.insert(name.clone(), (id, end));
         }
     }
 }

@@ -6,7 +6,9 @@
 
 pub use super::end_reason::{EndReason, EndTexts};
 
+use crate::format::SPARED_NAMES_FORMAT;
 use crate::machine::Clock;
+use crate::record::{Whole, record};
 use pontoon_proto::id::{
     FunctionId, KeyId, NodeBoot, NodeId, RequestId, TenantId, VersionId, WorkerId,
 };
@@ -15,25 +17,17 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
-/// A proposal to the directory.
+/// A proposal to the directory. The hidden variants belong to formats up to 13; see [`super::released`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// A sidecar's control stream is open at a node.
+    #[doc(hidden)]
     AttachWorker {
-        /// The sidecar's worker.
         worker: WorkerId,
-        /// For display. The proposer truncates it to 128 bytes.
         name: String,
-        /// The worker's function.
         function: FunctionId,
-        /// The worker's version.
         version: VersionId,
-        /// The lower of the version's and the sidecar's slot counts, 1..=16384. Only `Admit` and `ResizeWorker` change it.
         slots: u32,
-        /// The node and its boot epoch.
         at: NodeBoot,
-        /// Increases with each control stream in that boot epoch, so that a late detach of an older stream can't undo a newer
-        /// attach.
         stream: u64,
     },
     /// The control stream ended.
@@ -126,21 +120,16 @@ pub enum Command {
     /// Applies several commands in order, in one entry, and returns the last one's reply. From format
     /// format 6 on.
     All(Vec<Command>),
-    /// See [`super::released`].
+    #[doc(hidden)]
     Share(Wrapper<Vec<VersionId>>),
-    /// See [`super::released`]. This and the following commands need format 7.
+    #[doc(hidden)]
     Own(Wrapper<(RequestId, Owner)>),
-    /// Runs an `AttachWorker` with the worker's key and health, so that no waiting open is bound in between.
+    #[doc(hidden)]
     Admit {
-        /// The `AttachWorker`.
         attach: Box<Command>,
-        /// The key that the sidecar presented.
         key: KeyId,
-        /// If false, only a worker that is known with this key attaches, and it drains.
         key_valid: bool,
-        /// If false, the worker drains for its health.
         serving: bool,
-        /// The sidecar that attaches.
         sidecar: SidecarInfo,
     },
     /// A valid key becomes the worker's key, and ends a drain for the previous one. An invalid key drains the worker, unless
@@ -182,11 +171,11 @@ pub enum Command {
         /// The number of tunnels that its sidecar has resumed.
         resumed_tunnels: u64,
     },
-    /// See [`super::released`].
+    #[doc(hidden)]
     Avoid(Wrapper<BTreeSet<WorkerId>>),
-    /// See [`super::released`].
+    #[doc(hidden)]
     OpenedBy(Wrapper<(RequestId, Owner)>),
-    /// See [`super::released`].
+    #[doc(hidden)]
     Named(Wrapper<(RequestId, NameClaim)>),
     /// From now on, a function's names of this epoch are `Stale`. If it has named sessions, the reply is `InUse` instead.
     RetireNames {
@@ -202,23 +191,19 @@ pub enum Command {
         /// 1..=16384.
         slots: u32,
     },
-    /// See [`super::released`].
+    #[doc(hidden)]
     Pack(Wrapper<()>),
-    /// See [`super::released`].
+    #[doc(hidden)]
     WithCredential(Wrapper<(RequestId, Credential)>),
     /// An open with options; from format 8 on.
     OpenWith(Box<(Open, OpenOptions)>),
-    /// An `Admit` with the sidecar's machine; from format 8 on.
+    #[doc(hidden)]
     AdmitFrom {
-        /// The `Admit`.
         admit: Box<Command>,
-        /// Where the sidecar runs.
         host: SidecarHost,
-        /// Reject a new worker that has a [twin](super::Directory::twin).
         exclusive: bool,
     },
-    /// An open that considers the health of workers; from format 9 on, like all
-    /// later commands.
+    #[doc(hidden)]
     OpenRanked(Box<RankedOpen>),
     /// Replaces the ranking that applies to a node's waiting opens.
     Rank {
@@ -245,21 +230,12 @@ pub enum Command {
         /// Opens and claims up to this epoch are rejected.
         epoch: u64,
     },
-    /// An `AdmitFrom` of a spare worker. Any other `AdmitFrom` makes it a regular one.
-    AdmitSpare {
-        /// The `AdmitFrom`.
-        admit: Box<Command>,
-        /// How long a stateless call waits for other workers first, in milliseconds.
-        after_ms: u64,
-    },
-    /// An `AdmitFrom` or `AdmitSpare` that also sets the worker's terms; from
-    /// format 10 on, like all later commands.
+    #[doc(hidden)]
+    AdmitSpare { admit: Box<Command>, after_ms: u64 },
+    #[doc(hidden)]
     AdmitWithTerms {
-        /// The command that attaches the worker.
         admit: Box<Command>,
-        /// The worker.
         worker: WorkerId,
-        /// Its terms.
         terms: Terms,
     },
     /// A node has disconnected a client, so the session does not yield to its user's other clients for its window (C-QUE-2).
@@ -267,7 +243,7 @@ pub enum Command {
         /// The session.
         id: RequestId,
     },
-    /// An `OpenRanked` that preempts no named session, because another region or version has an unused slot. It should not wait.
+    #[doc(hidden)]
     OpenKeepingNamed(Box<RankedOpen>),
     /// Records the address of a worker's server on its machine, for display.
     SetServer {
@@ -287,16 +263,16 @@ pub enum Command {
         /// The session.
         id: RequestId,
     },
-    /// Attaches a worker of a version with a per-user limit. If it was dormant, its sessions beyond that limit become preemptible. From
-    /// format 13 on.
+    #[doc(hidden)]
     AdmitLimited {
-        /// The command that attaches it.
         admit: Box<Command>,
-        /// The worker.
         worker: WorkerId,
-        /// The version's `--per-user`.
         per_user: u32,
     },
+    /// A sidecar's control stream is open at a node. This and the next command need format 14.
+    Attach(Box<Whole<super::Attach>>),
+    /// An open that considers the health of workers, or has optional fields.
+    OpenWhole(Box<Whole<RankedOpen>>),
 }
 
 /// The terms of one worker.
@@ -333,17 +309,21 @@ pub struct Claim {
     pub end: Option<(Binding, EndReason)>,
 }
 
-/// An open with its entry node's view of the workers.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RankedOpen {
-    /// The open.
-    pub open: Open,
-    /// Its options.
-    pub options: OpenOptions,
-    /// It also replaces the ranking of the node's waiting opens.
-    pub ranking: Ranking,
-    /// The worker that should get the session, as a trial.
-    pub trial: Option<WorkerId>,
+record! {
+    /// An open with its entry node's view of the workers.
+    pub struct RankedOpen: OpenField {
+        /// The open.
+        open: Open,
+        /// Its options.
+        options: OpenOptions,
+        /// It also replaces the ranking of the node's waiting opens.
+        ranking: Ranking,
+        /// The worker that should get the session, as a trial.
+        trial: Option<WorkerId>,
+    } optional {
+        /// It preempts no named session, because another region or version has an unused slot. It should not wait.
+        keeps_named: bool => KeepsNamed(SPARED_NAMES_FORMAT),
+    }
 }
 
 /// The workers of a version that a node does not trust.
@@ -549,9 +529,9 @@ pub struct Binding {
 pub enum Reply {
     /// The command was applied, or had been already.
     Done,
-    /// `AttachWorker`: the worker is attached.
+    /// `Attach`: the worker is attached.
     Attached,
-    /// `AttachWorker`: the attach was rejected.
+    /// `Attach`: the attach was rejected.
     AttachRefused(AttachRefusal),
     /// `Open` and `Enter`: the session is bound.
     Bound(Binding),

@@ -8,11 +8,11 @@
 
 use super::command::{AttachRefusal, DrainReason, ProcessId, Reply, SidecarInfo};
 use super::session::{Session, State};
+pub use super::sidecar::{Contact, Outage};
 use super::worker::{DETACH_GRACE, NODE_GRACE, Worker};
 use super::{Directory, Step};
 use crate::machine::Clock;
 use pontoon_proto::id::{RequestId, VersionId, WorkerId};
-use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// How long the sessions of a sidecar that has stopped wait for its successor. It may be a final stop, so this does not depend
@@ -21,34 +21,6 @@ pub const SUCCESSOR_WITHIN: Duration = Duration::from_secs(8);
 
 /// The minimum remainder of a paused reconnect window. It limits how often such a session is due.
 const PAUSED_WINDOW_MIN: Duration = Duration::from_secs(1);
-
-/// The directory's knowledge of a worker's sidecar.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Contact {
-    /// The sidecar that has this worker id.
-    pub instance: u64,
-    /// The worker's process, if the sidecar can identify it.
-    pub process: Option<ProcessId>,
-    /// The version's grace period, in milliseconds.
-    pub grace_ms: u64,
-    /// The round trip of a control stream, in microseconds.
-    pub round_trip_us: u64,
-    /// The number of tunnels that the sidecar has resumed.
-    pub resumed_tunnels: u64,
-    /// The last outage from which the worker has returned, or at whose end it has become dormant.
-    pub last_outage: Option<Outage>,
-    /// The time of the last message on any stream that has closed.
-    last_received: Clock,
-    /// The sidecar has exited, and its worker lives on.
-    stopped: bool,
-}
-
-/// A period in which a worker was unreachable.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outage {
-    from: Clock,
-    until: Clock,
-}
 
 impl Contact {
     /// Whether the sidecar has reported its exit.
@@ -72,14 +44,46 @@ pub fn grace_after_close(grace: Duration) -> Duration {
 }
 
 /// The effect of an attach on a worker's contact.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct Arrival {
     /// The outage that it ends.
     outage: Option<Outage>,
     is_takeover: bool,
 }
 
+impl Worker {
+    /// Records the end of a control stream. Returns when the worker is lost if that was its last one.
+    pub(super) fn record_close(&mut self, now: Clock, silent: Duration, stopped: bool) -> Clock {
+        let Some(contact) = &mut self.contact else {
+            return now.after(DETACH_GRACE);
+        };
+        contact.last_received = contact.last_received.max(before(now, silent));
+        contact.stopped |= stopped;
+        let grace = contact.grace();
+        contact
+            .last_received
+            .after(grace)
+            .max(now.after(grace_after_close(grace)))
+    }
+}
+
 impl Arrival {
+    /// Records an attach that was accepted.
+    pub(super) fn record(self, worker: &mut Worker, sidecar: &SidecarInfo) {
+        let mut contact = worker
+            .contact
+            .filter(|_| !self.is_takeover)
+            .unwrap_or(Contact {
+                instance: sidecar.instance,
+                process: sidecar.process,
+                round_trip_us: sidecar.round_trip_us,
+                ..Contact::default()
+            });
+        contact.grace_ms = sidecar.grace_ms;
+        contact.last_outage = self.outage.or(contact.last_outage);
+        worker.contact = Some(contact);
+    }
+
     /// Removes the drain reasons that the attach makes obsolete.
     pub(super) fn prepare(self, worker: &mut Worker) {
         if self.outage.is_some() {
@@ -97,13 +101,13 @@ impl Arrival {
 impl Directory {
     /// A copy of the worker without the attachments of ended boot epochs; `None` if it has no such attachment.
     pub(super) fn settled(&self, worker: &Worker) -> Option<Worker> {
-        let grace = self.contact(worker.id).map_or(NODE_GRACE, Contact::grace);
+        let grace = worker.contact.as_ref().map_or(NODE_GRACE, Contact::grace);
         worker.settled(&self.ended_boots, grace)
     }
 
     /// The contact with a worker's sidecar.
     pub fn contact(&self, id: WorkerId) -> Option<&Contact> {
-        self.access.contacts.get(&id)
+        self.workers.get(&id)?.contact.as_ref()
     }
 
     /// Whether a worker has no control stream, and is not lost yet.
@@ -118,9 +122,12 @@ impl Directory {
         process: ProcessId,
         version: VersionId,
     ) -> impl Iterator<Item = WorkerId> {
-        let contacts = self.access.contacts.iter();
-        let same = contacts.filter(move |(_, contact)| contact.process == Some(process));
-        same.map(|(id, _)| *id).filter(move |id| {
+        let has_process = move |contact: Contact| contact.process == Some(process);
+        let same = self
+            .workers
+            .values()
+            .filter(move |worker| worker.contact.is_some_and(has_process));
+        same.map(|worker| worker.id).filter(move |id| {
             let is_unused = self.is_dormant(*id) && self.indexes.first_session_of(*id).is_none();
             !is_unused
                 && self
@@ -137,7 +144,7 @@ impl Directory {
     }
 
     /// The current outage of an unreachable worker, up to now.
-    fn current_outage(&self, id: WorkerId) -> Option<Outage> {
+    pub(super) fn current_outage(&self, id: WorkerId) -> Option<Outage> {
         let lost_at = self.lost_at(self.worker(id)?)?;
         let from = before(lost_at, self.contact(id)?.grace());
         Some(Outage {
@@ -181,47 +188,6 @@ impl Directory {
 }
 
 impl Step<'_> {
-    /// Records an attach that was accepted.
-    pub(super) fn record_arrival(&mut self, id: WorkerId, arrival: Arrival, sidecar: &SidecarInfo) {
-        // A late copy of an attach leaves its stream closed.
-        if self.state.worker(id).is_none() || self.state.is_unreachable(id) {
-            return;
-        }
-        let known = self.state.contact(id).filter(|_| !arrival.is_takeover);
-        let mut contact = known.copied().unwrap_or(Contact {
-            instance: sidecar.instance,
-            process: sidecar.process,
-            round_trip_us: sidecar.round_trip_us,
-            ..Contact::default()
-        });
-        contact.grace_ms = sidecar.grace_ms;
-        contact.last_outage = arrival.outage.or(contact.last_outage);
-        self.state.access.contacts.insert(id, contact);
-    }
-
-    /// Ends the outage of a worker that becomes dormant, so that the reconnect windows of its sessions run again.
-    pub(super) fn end_outage(&mut self, id: WorkerId) {
-        let outage = self.state.current_outage(id);
-        if let Some(contact) = self.state.access.contacts.get_mut(&id) {
-            contact.last_outage = outage;
-        }
-    }
-
-    /// Records the end of a control stream. Returns when the worker is lost if that was its last one.
-    pub(super) fn record_close(&mut self, id: WorkerId, silent: Duration, stopped: bool) -> Clock {
-        let now = self.now();
-        let Some(contact) = self.state.access.contacts.get_mut(&id) else {
-            return now.after(DETACH_GRACE);
-        };
-        contact.last_received = contact.last_received.max(before(now, silent));
-        contact.stopped |= stopped;
-        let grace = contact.grace();
-        contact
-            .last_received
-            .after(grace)
-            .max(now.after(grace_after_close(grace)))
-    }
-
     pub(super) fn update_contact(
         &mut self,
         id: WorkerId,
@@ -229,15 +195,17 @@ impl Step<'_> {
         round_trip_us: u64,
         resumed_tunnels: u64,
     ) -> Reply {
-        let Some(contact) = self.state.access.contacts.get_mut(&id) else {
+        let Some(&contact) = self.state.contact(id) else {
             return Reply::NotFound;
         };
-        *contact = Contact {
+        let contact = Contact {
             grace_ms,
             round_trip_us,
             resumed_tunnels,
-            ..*contact
+            ..contact
         };
+        self.state
+            .edit_worker(id, |worker| worker.contact = Some(contact));
         Reply::Done
     }
 

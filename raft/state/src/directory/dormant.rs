@@ -88,7 +88,8 @@ impl Step<'_> {
         worker.draining.insert(DrainReason::Dormant);
         worker.lost_at = Some(self.now().after(LOST_MEMORY));
         if !was_dormant {
-            self.end_outage(id);
+            // The outage ends, so that the reconnect windows of its sessions run again.
+            worker.contact.get_or_insert_default().last_outage = self.state.current_outage(id);
             self.effects.push(Effect::WorkerLost { worker: id });
             self.report_slots(id, true);
         }

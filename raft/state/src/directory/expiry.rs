@@ -29,7 +29,7 @@ impl Step<'_> {
                 Due::Tombstone(id) => self.state.drop_tombstone(id),
                 Due::Lost(id) => self.state.drop_lost(id),
                 Due::Leaving(id) => self.end_takeable(id),
-                Due::Awaited(id) => self.state.set_awaited(id, None),
+                Due::Awaited(id) => self.state.set_awaited(id, crate::machine::Clock(0)),
                 Due::Restart(id) => self.restart_due(id),
             }
         }

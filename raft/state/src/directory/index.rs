@@ -60,6 +60,9 @@ pub(super) struct Indexes {
     pub(super) lost: OrdSet<Uuid>,
     /// Dormant workers, by the UUIDs of their ids.
     pub(super) dormant: OrdSet<Uuid>,
+    pub(super) spares: OrdSet<WorkerId>,
+    /// The session that has each name.
+    pub(super) names: OrdMap<super::names::Scoped, RequestId>,
     /// All deadlines except those in the next two sets, which may have a million items: an item takes 32 bytes here, and 24
     /// there.
     pub(super) due: OrdSet<(Clock, Due)>,
@@ -279,6 +282,8 @@ impl Indexes {
             }
         }
         self.moved(Due::Session(id), old.due, new.due);
+        let [awaited, next] = [before, after].map(|one| one.map_or(Clock(0), |one| one.awaited));
+        self.awaited_changed(id, awaited, next);
         if old.queue != new.queue {
             self.position_changed(id, old.queue, new.queue);
         }
@@ -411,6 +416,11 @@ impl Indexes {
             self.dormant.insert(id.0);
         } else {
             self.dormant.remove(&id.0);
+        }
+        if after.is_some_and(|worker| worker.spare_after_ms.is_some()) {
+            self.spares.insert(id);
+        } else {
+            self.spares.remove(&id);
         }
         let ready = after.is_some_and(Worker::is_ready);
         let leaving = after.is_some_and(Worker::is_leaving);

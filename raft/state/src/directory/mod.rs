@@ -19,6 +19,7 @@ mod dormant;
 mod due;
 mod end_reason;
 mod expiry;
+mod hold;
 mod image;
 mod index;
 mod names;
@@ -32,6 +33,7 @@ mod records;
 mod recycle;
 pub mod released;
 pub mod session;
+mod sidecar;
 mod terms;
 mod users;
 pub mod worker;
@@ -49,12 +51,12 @@ pub use worker::Worker;
 use crate::format::SHARED_FORMAT;
 use crate::machine::{Clock, Machine};
 use crate::maps::SortedMap;
-use command::{Command, Effect, EndReason, Reply};
+use command::{Command, Effect, EndReason, RankedOpen, Ranking, Reply};
 use due::Due;
-use image::Image;
 use imbl::OrdMap;
 use index::Indexes;
-use pontoon_proto::id::{NodeId, RegionId, RequestId, WorkerId};
+use pontoon_proto::format::FORMAT;
+use pontoon_proto::id::{FunctionId, NodeId, RegionId, RequestId, WorkerId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,8 +78,7 @@ const TOUCHES_MIN: u32 = 4;
 pub const SESSIONS_MAX: usize = 1_000_000;
 
 /// A region's directory.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(from = "image::Stored", into = "image::Stored")]
+#[derive(Clone, Debug)]
 pub struct Directory {
     region: RegionId,
     clock: Clock,
@@ -91,7 +92,12 @@ pub struct Directory {
     tombstones: OrdMap<RequestId, Tombstone>,
     /// Permanently lost workers, with the expiry time of each record.
     lost: OrdMap<WorkerId, Clock>,
-    access: access::Access,
+    /// The last retired epoch of each function whose names have left this region.
+    retired_names: OrdMap<FunctionId, u64>,
+    claims: claims::Claims,
+    users: users::Users,
+    rankings: ranking::Rankings,
+    restarts: recycle::Restarts,
     indexes: Indexes,
     /// The format of the entry that is being applied. Not part of snapshots.
     format: u16,
@@ -163,43 +169,15 @@ impl Step<'_> {
 
     fn run(&mut self, command: Command) -> Reply {
         match command {
-            Command::AttachWorker { .. } => match worker::Attaching::of(command) {
-                Some(attaching) => self.attach(attaching, |_| {}),
-                None => Reply::Stale,
-            },
-            Command::Admit {
-                attach,
-                key,
-                key_valid,
-                serving,
-                sidecar,
-            } => match worker::Attaching::of(*attach) {
-                Some(attaching) => self.admit(attaching, (key, key_valid), serving, sidecar),
-                None => Reply::Stale,
-            },
-            Command::AdmitFrom {
-                admit,
-                host,
-                exclusive,
-            } => self.admit_from(*admit, host, exclusive, None),
-            Command::AdmitSpare { admit, after_ms } => match *admit {
-                Command::AdmitFrom {
-                    admit,
-                    host,
-                    exclusive,
-                } => self.admit_from(*admit, host, exclusive, Some(after_ms)),
-                _ => Reply::Stale,
-            },
-            Command::AdmitWithTerms {
-                admit,
-                worker,
-                terms,
-            } => self.admit_with_terms(*admit, worker, terms),
-            Command::AdmitLimited {
-                admit,
-                worker,
-                per_user,
-            } => self.admit_limited(*admit, worker, per_user),
+            Command::Attach(_)
+            | Command::AttachWorker { .. }
+            | Command::Admit { .. }
+            | Command::AdmitFrom { .. }
+            | Command::AdmitSpare { .. }
+            | Command::AdmitWithTerms { .. }
+            | Command::AdmitLimited { .. } => {
+                Attach::unwrap(command).map_or(Reply::Stale, |attach| self.attach(attach))
+            }
             Command::Interrupt { id } => self.interrupt(id),
             Command::Identify { id } => self.identify(id),
             Command::EndDormant { id } => self.end_dormant(id),
@@ -264,8 +242,12 @@ impl Step<'_> {
             Command::ClaimName { claim, id } => self.claim_for(id, claim),
             Command::ReleaseClaims(claims) => self.release_claims(claims),
             Command::FenceNames { function, epoch } => self.fence_names(function, epoch),
-            Command::OpenRanked(open) => self.open_with(*open, false),
-            Command::OpenKeepingNamed(open) => self.open_with(*open, true),
+            Command::OpenWhole(open) => self.open_with(open.0),
+            Command::OpenRanked(open) => self.open_with(*open),
+            Command::OpenKeepingNamed(open) => self.open_with(RankedOpen {
+                keeps_named: true,
+                ..*open
+            }),
             Command::Rank {
                 version,
                 node,
@@ -276,15 +258,9 @@ impl Step<'_> {
                 Reply::Done
             }
             open => match released::unwrap(open) {
-                Some((open, options)) => self.open_with(
-                    command::RankedOpen {
-                        open,
-                        options,
-                        ranking: Default::default(),
-                        trial: None,
-                    },
-                    false,
-                ),
+                Some((open, options)) => {
+                    self.open_with(RankedOpen::of((open, options, Ranking::default(), None)))
+                }
                 None => Reply::Stale,
             },
         }
@@ -349,8 +325,7 @@ impl Machine for Directory {
 impl Directory {
     /// Creates a region's empty directory.
     pub fn new(region: RegionId) -> Directory {
-        Directory::from(Image {
-            access: access::Access::default(),
+        Directory {
             region,
             clock: Clock::default(),
             bindings: 0,
@@ -360,18 +335,23 @@ impl Directory {
             ended_boots: SortedMap::default(),
             tombstones: OrdMap::new(),
             lost: OrdMap::new(),
-        })
+            retired_names: OrdMap::new(),
+            claims: OrdMap::new(),
+            users: users::Users::default(),
+            rankings: ranking::Rankings::default(),
+            restarts: OrdMap::new(),
+            indexes: Indexes::default(),
+            format: FORMAT,
+            entry: (0, 0),
+        }
     }
 
     fn drop_session(&mut self, id: RequestId) -> Option<Arc<Session>> {
         let before = self.sessions.remove(&id);
-        self.access.owners.remove(&id);
-        self.access.subjects.remove(&id);
-        self.access.credentials.remove(&id);
-        self.access.envelope_keys.remove(&id);
-        self.access.names.remove(id);
-        self.access.users.remove(id);
-        self.set_awaited(id, None);
+        if let Some(name) = before.as_ref().and_then(|session| session.name.as_deref()) {
+            self.indexes.names.remove(name);
+        }
+        self.users.remove(id);
         self.indexes.session_changed(before.as_deref(), None);
         before
     }
@@ -388,21 +368,26 @@ impl Directory {
 
     fn drop_worker(&mut self, id: WorkerId) {
         let before = self.workers.remove(&id);
-        self.access.keys.remove(&id);
-        self.access.contacts.remove(&id);
-        self.access.hosts.remove(&id);
-        self.access.spares.remove(&id);
-        self.access.servers.remove(&id);
-        self.access.terms.remove(&id);
         self.indexes.worker_changed(before.as_deref(), None);
     }
 
-    fn set_awaited(&mut self, id: RequestId, until: Option<Clock>) {
-        let before = match until {
-            Some(until) => self.access.awaited.insert(id, until),
-            None => self.access.awaited.remove(&id),
-        };
-        self.indexes.moved(Due::Awaited(id), before, until);
+    /// Changes a worker, if it exists.
+    fn edit_worker(&mut self, id: WorkerId, edit: impl FnOnce(&mut Worker)) {
+        if let Some(mut worker) = self.workers.get(&id).map(|worker| Worker::clone(worker)) {
+            edit(&mut worker);
+            self.put_worker(worker);
+        }
+    }
+
+    fn set_awaited(&mut self, id: RequestId, until: Clock) {
+        if let Some(session) = self
+            .sessions
+            .get_mut(&id)
+            .filter(|session| session.awaited != until)
+        {
+            let before = std::mem::replace(&mut Arc::make_mut(session).awaited, until);
+            self.indexes.awaited_changed(id, before, until);
+        }
     }
 
     fn put_ended_boots(&mut self, node: NodeId, boots: EndedBoots) {

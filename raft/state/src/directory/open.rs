@@ -5,9 +5,9 @@ use super::session::{Session, State, TOMBSTONE, Waiting};
 use super::{Found, SESSIONS_MAX, Step};
 use crate::format::SCHEDULER_FORMAT;
 use crate::machine::Clock;
-use imbl::OrdMap;
-use pontoon_proto::id::{NodeBoot, RequestId, WorkerId};
+use pontoon_proto::id::{NodeBoot, WorkerId};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The arguments of an `Open`; the fields are those of the command.
@@ -29,12 +29,13 @@ struct Targets {
 }
 
 impl Step<'_> {
-    pub(super) fn open_with(&mut self, ranked: RankedOpen, keeps_named: bool) -> Reply {
+    pub(super) fn open_with(&mut self, ranked: RankedOpen) -> Reply {
         let RankedOpen {
             open,
             options,
             ranking,
             trial,
+            keeps_named,
         } = ranked;
         let OpenOptions {
             pack,
@@ -70,15 +71,15 @@ impl Step<'_> {
         );
         self.packs = false;
 
-        if self.state.sessions.contains_key(&id) {
-            let access = &mut self.state.access;
-            record(&mut access.owners, id, owner);
-            record(&mut access.subjects, id, opened_by);
-            record(&mut access.credentials, id, credential);
-            record(&mut access.envelope_keys, id, envelope_key);
+        // A retry of the open changes nothing.
+        if let Some(session) = self.state.sessions.get_mut(&id).map(Arc::make_mut) {
+            session.owner = session.owner.or(owner);
+            session.opened_by = session.opened_by.take().or(opened_by.map(Arc::new));
+            session.credential = session.credential.take().or(credential);
+            session.envelope_key = session.envelope_key.take().or(envelope_key.map(Arc::new));
         }
         if let Some(name) = name.filter(|_| self.state.session(id).is_some()) {
-            self.state.access.names.insert(id, name);
+            self.set_name(id, name);
         }
         reply
     }
@@ -136,10 +137,7 @@ impl Step<'_> {
         self.enqueue(session, at, seq, wait);
         self.rank(version, at.node, ranking);
         if let Some(user) = user {
-            self.state
-                .access
-                .users
-                .enqueue(id, user, self.state.arrivals);
+            self.state.users.enqueue(id, user, self.state.arrivals);
         }
         self.serve(version);
         match self.state.find(id) {
@@ -168,7 +166,7 @@ impl Step<'_> {
     /// Counts a new session against the rate limits of other nodes, and against its user's limit if there is one.
     fn announce(&mut self, session: &Session, at: NodeBoot, limited: Option<UserId>) {
         if let Some(user) = limited {
-            self.state.access.users.count(session.id, user);
+            self.state.users.count(session.id, user);
         }
         self.effects.push(Effect::Opened {
             id: session.id,
@@ -181,24 +179,35 @@ impl Step<'_> {
     fn opening(&self, open: Open, user: Option<User>) -> Opening {
         let at = open.at;
         let seq = open.seq;
-        let session = Session {
-            id: open.id,
-            tenant: open.tenant,
-            function: open.function,
-            version: open.version,
-            opened: self.now(),
-            window_ms: open.window_ms,
-            window_asked: open.window_asked,
-            absorbed: open.absorbed,
-            // Overwritten by the step that stores it.
-            state: State::Queued(Waiting {
-                at,
-                seq,
-                arrival: 0,
-                deadline: Clock(0),
-            }),
-            entries: Box::default(),
-        };
+        let Open {
+            id,
+            tenant,
+            function,
+            version,
+            window_ms,
+            window_asked,
+            absorbed,
+            ..
+        } = open;
+        // Overwritten by the step that stores it.
+        let state = State::Queued(Waiting {
+            at,
+            seq,
+            arrival: 0,
+            deadline: Clock(0),
+        });
+        let session = Session::of((
+            id,
+            tenant,
+            function,
+            version,
+            self.now(),
+            window_ms,
+            window_asked,
+            absorbed,
+            state,
+            Box::default(),
+        ));
         Opening {
             session,
             at,
@@ -207,12 +216,5 @@ impl Step<'_> {
             user,
             wait: Duration::from_millis(open.wait_ms),
         }
-    }
-}
-
-/// Records a value of a session. A retry of its open changes nothing.
-fn record<T: Clone>(map: &mut OrdMap<RequestId, T>, id: RequestId, value: Option<T>) {
-    if let Some(value) = value {
-        map.entry(id).or_insert(value);
     }
 }

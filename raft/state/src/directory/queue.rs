@@ -42,7 +42,7 @@ impl Step<'_> {
     pub(super) fn serve(&mut self, version: VersionId) {
         self.block(version, None);
         while let Some(oldest) = self.state.indexes.first_queued(version) {
-            let id = self.state.access.users.next(oldest);
+            let id = self.state.users.next(oldest);
             let Some(session) = self.state.sessions.get(&id).cloned() else {
                 return;
             };
@@ -71,10 +71,7 @@ impl Step<'_> {
                 }
                 let binding = self.bind(Session::clone(&session), worker, waiting.at, waiting.seq);
                 self.served(version, session.tenant);
-                self.state
-                    .access
-                    .users
-                    .dequeue(id, Some(self.state.arrivals));
+                self.state.users.dequeue(id, Some(self.state.arrivals));
                 self.effects.push(Effect::Bound { id, binding });
             } else if self.state.format < LEFT_FORMAT
                 && let Some(victim) = self.preemptible(version)
@@ -279,7 +276,7 @@ impl Step<'_> {
     /// Permanently binds a session to the lowest free slot of a worker, which must have one.
     pub(super) fn bind(
         &mut self,
-        session: Session,
+        mut session: Session,
         worker: WorkerId,
         at: NodeBoot,
         seq: u64,
@@ -294,7 +291,7 @@ impl Step<'_> {
         };
         let now = self.now();
         if session.absorbed && session.window_asked {
-            self.await_client(session.id, now.after(session.window()));
+            session.awaited = self.awaited(&session, now.after(session.window()));
         }
         let protect = self.state.protection(worker);
         self.put_session(session.bound(binding, at, seq, now, protect));

@@ -28,12 +28,12 @@ impl Rankings {
 impl Directory {
     /// Whether the first open of a queue has found no slot by its node's ranking. Other nodes may still see free ones.
     pub fn is_blocked(&self, version: VersionId) -> bool {
-        self.access.rankings.blocking.contains_key(&version)
+        self.rankings.blocking.contains_key(&version)
     }
 
     /// The ranking of a node's waiting opens; `None` if it trusts all workers.
     pub fn ranking(&self, version: VersionId, node: NodeId) -> Option<&Arc<Ranking>> {
-        self.access.rankings.by_node.get(&(version, node))
+        self.rankings.by_node.get(&(version, node))
     }
 }
 
@@ -41,7 +41,7 @@ impl Step<'_> {
     /// Stores a node's ranking, if opens wait.
     pub(super) fn rank(&mut self, version: VersionId, node: NodeId, ranking: &Ranking) {
         let is_needed = *ranking != Ranking::default() && self.state.queued(version) > 0;
-        let by_node = &mut self.state.access.rankings.by_node;
+        let by_node = &mut self.state.rankings.by_node;
         if is_needed {
             by_node.insert((version, node), Arc::new(ranking.clone()));
         } else if !by_node.is_empty() {
@@ -51,7 +51,7 @@ impl Step<'_> {
 
     /// Removes the rankings of an empty queue.
     pub(super) fn forget_rankings(&mut self, version: VersionId) {
-        let by_node = &mut self.state.access.rankings.by_node;
+        let by_node = &mut self.state.rankings.by_node;
         while let Some((&key, _)) = by_node
             .range((version, NodeId(0))..=(version, NodeId(u32::MAX)))
             .next()
@@ -62,7 +62,7 @@ impl Step<'_> {
 
     /// Records the ranking by which the first open of a queue has found no slot.
     pub(super) fn block(&mut self, version: VersionId, ranking: Option<Arc<Ranking>>) {
-        let blocking = &mut self.state.access.rankings.blocking;
+        let blocking = &mut self.state.rankings.blocking;
         if blocking.get(&version) != ranking.as_ref() {
             match ranking {
                 Some(ranking) => blocking.insert(version, ranking),
@@ -80,7 +80,7 @@ impl Step<'_> {
         avoided: &BTreeSet<WorkerId>,
         ranking: &Ranking,
     ) -> Option<WorkerId> {
-        if *ranking == Ranking::default() && self.state.access.spares.is_empty() {
+        if *ranking == Ranking::default() && self.state.indexes.spares.is_empty() {
             return self.make_room(version, tenant, avoided);
         }
         let mut absent = avoided | &ranking.failed;
@@ -88,9 +88,9 @@ impl Step<'_> {
             absent.clone_from(avoided);
         }
         let untrusted = &absent | &ranking.suspects;
-        if !self.state.access.spares.is_empty() {
+        if !self.state.indexes.spares.is_empty() {
             let mut irregular = untrusted.clone();
-            irregular.extend(self.state.access.spares.keys());
+            irregular.extend(&self.state.indexes.spares);
             let regular = self.pick(version, &irregular);
             if regular.is_some_and(|worker| !self.fails(worker)) {
                 return self.make_room(version, tenant, &irregular);

@@ -122,12 +122,13 @@ impl Directory {
 
     /// A worker's id, name, host and server, for a list of candidates.
     pub fn describe_worker(&self, id: WorkerId) -> String {
-        let name = self.worker_or_dormant(id).map_or("", |worker| &worker.name);
-        let host = self
-            .sidecar_host(id)
+        let worker = self.worker_or_dormant(id);
+        let name = worker.map_or("", |worker| &worker.name);
+        let host = worker
+            .and_then(|one| one.host.as_ref())
             .map(|host| format!(" on {}, {}", host.name, host.address));
-        let server = self
-            .server(id)
+        let server = worker
+            .and_then(|one| one.server.as_ref())
             .map(|address| format!(", serving {address}"));
         format!(
             "{id} ({name}{}{})",
@@ -216,7 +217,7 @@ impl Directory {
             let round = self.clock.0 / ROUND_MS;
             let version = session.version;
             let tenant = session.tenant;
-            let users = &self.access.users;
+            let users = &self.users;
             let in_tenant = match users.position(id, slots) {
                 Some((owner, before)) => {
                     let owners = users
@@ -243,11 +244,10 @@ impl Directory {
     /// The approximate number of opens that are served before a waiting one; `None` unless it is its user's first.
     pub fn turns_before(&self, id: RequestId) -> Option<usize> {
         let session = self.session(id)?;
-        let (owner, 0) = self.access.users.position(id, 1)? else {
+        let (owner, 0) = self.users.position(id, 1)? else {
             return None;
         };
         let owners = self
-            .access
             .users
             .owners(session.version, session.tenant)
             .take(COMPARED_MAX);
@@ -268,7 +268,7 @@ impl Directory {
         tenant: TenantId,
         owner: Owner,
     ) -> Option<usize> {
-        let mut owners = self.access.users.owners(version, tenant).take(COMPARED_MAX);
+        let mut owners = self.users.owners(version, tenant).take(COMPARED_MAX);
         let rounds = owners.try_fold(0, |count, other| (other != owner).then_some(count + 1))?;
         let tenants = self.indexes.turns.of(version).take(COMPARED_MAX);
         let others = tenants.filter(|(_, other)| *other != tenant).count();

@@ -39,7 +39,7 @@ fn of(version: VersionId) -> RangeInclusive<(VersionId, WorkerId)> {
 impl Directory {
     /// The number of a version's workers that are restarting after a session.
     pub fn restarts(&self, version: VersionId) -> u32 {
-        self.access.restarts.range(of(version)).count() as u32
+        self.restarts.range(of(version)).count() as u32
     }
 
     /// The number of further opens that would get a new process if they waited here.
@@ -50,8 +50,8 @@ impl Directory {
 
     fn set_restart(&mut self, key: (VersionId, WorkerId), restart: Option<Restart>) {
         let before = match restart {
-            Some(restart) => self.access.restarts.insert(key, restart),
-            None => self.access.restarts.remove(&key),
+            Some(restart) => self.restarts.insert(key, restart),
+            None => self.restarts.remove(&key),
         };
         let due = |restart: Restart| restart.due;
         self.indexes
@@ -96,7 +96,7 @@ impl Step<'_> {
                 .worker(id)
                 .is_some_and(|one| !one.lost && !one.draining.contains(&DrainReason::Spent))
         };
-        let restarts = self.state.access.restarts.range(of(worker.version));
+        let restarts = self.state.restarts.range(of(worker.version));
         let first = restarts
             .filter(|((_, id), _)| !is_successor(*id))
             .min_by_key(|(_, restart)| **restart);
@@ -127,13 +127,7 @@ impl Step<'_> {
 
     /// Forgets a new process that has not arrived in time.
     pub(super) fn restart_due(&mut self, id: WorkerId) {
-        let Some((&key, &restart)) = self
-            .state
-            .access
-            .restarts
-            .iter()
-            .find(|(key, _)| key.1 == id)
-        else {
+        let Some((&key, &restart)) = self.state.restarts.iter().find(|(key, _)| key.1 == id) else {
             return;
         };
         let is_awaited = self.state.indexes.has_queued_until(key.0, restart.arrivals);

@@ -23,17 +23,21 @@
 //! ([`Directory::hold`](super::Directory::hold)).
 
 pub use super::command::Leaving;
-use super::command::{Binding, EndReason, Reply};
+use super::command::{Binding, Credential, EndReason, EnvelopeKey, Owner, Reply};
+use super::names::Scoped;
+use super::precedence::Precedence;
 pub use super::precedence::{Class, ClientHistory};
-use super::precedence::{PREEMPT_AFTER, Precedence};
-use super::{Directory, EndedBoots, Found, Step};
+use super::{EndedBoots, Found, Step};
 use crate::format::{
-    IDENTIFIED_FORMAT, LEFT_FORMAT, RESERVATION_FORMAT, SCHEDULER_FORMAT, SPARED_NAMES_FORMAT,
+    ACCESS_FORMAT, IDENTIFIED_FORMAT, ISOLATION_FORMAT, LEFT_FORMAT, RESERVATION_FORMAT,
+    SPARED_NAMES_FORMAT,
 };
 use crate::machine::Clock;
 use crate::maps::SortedMap;
+use crate::record::record;
 use pontoon_proto::id::{FunctionId, NodeBoot, NodeId, RequestId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How much longer than its window a held session lives.
@@ -61,30 +65,44 @@ pub const KEPT: Duration = Duration::from_secs(600);
 /// connections in sequence.
 pub const RETURNS_WITHIN: Duration = Duration::from_secs(5);
 
-/// A live session, or one that waits for its slot.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Session {
-    /// Its public id.
-    pub id: RequestId,
-    /// The caller's tenant.
-    pub tenant: TenantId,
-    /// The function called.
-    pub function: FunctionId,
-    /// The function's version.
-    pub version: VersionId,
-    /// The state clock at which its `Open` was applied.
-    pub opened: Clock,
-    /// The reconnect window: how long it is held without connections, in milliseconds. The largest that was requested.
-    pub window_ms: u64,
-    /// A client requested the window, so the session is not preempted within it.
-    pub window_asked: bool,
-    /// It was opened by an absorbed call: never preempted.
-    pub absorbed: bool,
-    /// Its lifecycle state.
-    pub state: State,
-    /// The latest report of each node, in node order. Entries stay after a leave, so that older messages of the same boot epoch
-    /// are recognized. Those of ended epochs are ignored.
-    pub entries: Box<[Entry]>,
+record! {
+    /// A live session, or one that waits for its slot.
+    pub struct Session: SessionField {
+        /// Its public id.
+        id: RequestId,
+        /// The caller's tenant.
+        tenant: TenantId,
+        /// The function called.
+        function: FunctionId,
+        /// The function's version.
+        version: VersionId,
+        /// The state clock at which its `Open` was applied.
+        opened: Clock,
+        /// The reconnect window: how long it is held without connections, in milliseconds. The largest that was requested.
+        window_ms: u64,
+        /// A client requested the window, so the session is not preempted within it.
+        window_asked: bool,
+        /// It was opened by an absorbed call: never preempted.
+        absorbed: bool,
+        /// Its lifecycle state.
+        state: State,
+        /// The latest report of each node, in node order. Entries stay after a leave, so that older messages of the same boot epoch
+        /// are recognized. Those of ended epochs are ignored.
+        entries: Box<[Entry]>,
+    } optional {
+        /// Set if it is private: the only caller that may resume or end it.
+        owner: Option<Owner> => Owner(ACCESS_FORMAT),
+        /// The subject of the session token that has opened it. Rare fields are pointers, to keep the record small.
+        opened_by: Option<Arc<Owner>> => OpenedBy(ACCESS_FORMAT),
+        /// The credential that has opened it.
+        credential: Option<Credential> => Credential(ACCESS_FORMAT),
+        /// Its name, with its owner if that has names of its own.
+        name: Option<Arc<Scoped>> => Name(ACCESS_FORMAT),
+        /// The key that signs the application's ids, if it is private and has a session header.
+        envelope_key: Option<Arc<EnvelopeKey>> => EnvelopeKey(ISOLATION_FORMAT),
+        /// The time until which it does not yield to its user's other clients, under a per-user limit; 0 for none.
+        awaited: Clock => Awaited(RESERVATION_FORMAT),
+    }
 }
 
 /// A session's lifecycle state; see the module's diagram.
@@ -247,7 +265,7 @@ impl Session {
     }
 
     /// How long its slot is protected after a clean close.
-    fn safe_for(&self, client: ClientHistory, protect: Duration) -> Duration {
+    pub(super) fn safe_for(&self, client: ClientHistory, protect: Duration) -> Duration {
         if !self.yields() {
             self.window()
         } else if client == ClientHistory::Resumed {
@@ -258,7 +276,7 @@ impl Session {
     }
 
     /// The history to keep when it is entered again.
-    fn past(&self) -> ReconnectHistory {
+    pub(super) fn past(&self) -> ReconnectHistory {
         let returned = |safe| ReconnectHistory {
             client: ClientHistory::Resumed,
             safe,
@@ -461,8 +479,7 @@ impl Step<'_> {
     pub(super) fn cancel(&mut self, id: RequestId) -> Reply {
         match self.state.find(id) {
             // Other callers may have found it by its name.
-            Found::Live(session)
-                if session.binding().is_some() && self.state.name_of(id).is_some() => {}
+            Found::Live(session) if session.binding().is_some() && session.name.is_some() => {}
             Found::Live(session) => {
                 let version = session.version;
                 self.finish(id, EndReason::Cancelled);
@@ -497,7 +514,7 @@ impl Step<'_> {
         if session.note(at, seq, true) {
             if !carried {
                 past.client = ClientHistory::Resumed;
-                self.state.set_awaited(id, None);
+                session.awaited = Clock::default();
             }
             session.state = if self.state.format < LEFT_FORMAT {
                 State::Bound(binding)
@@ -577,7 +594,7 @@ impl Step<'_> {
                     past.safe = past.safe.max(now.after(protect));
                 }
                 if session.window_asked {
-                    self.await_client(id, now.after(session.window()));
+                    session.awaited = self.awaited(&session, now.after(session.window()));
                 }
                 State::Left(
                     binding,
@@ -702,74 +719,14 @@ impl Step<'_> {
     pub(super) fn settled_session(&mut self, id: RequestId) -> Option<Session> {
         let state = &*self.state;
         let session = state.sessions.get(&id)?;
-        let settled = session.settled(
+        let mut settled = session.settled(
             &state.ended_boots,
             state.format,
             state.protection_of(session),
         )?;
-        self.await_client(id, session.lost_until(&state.ended_boots));
+        // The caller may not store the copy.
+        settled.awaited = self.awaited(session, session.lost_until(&state.ended_boots));
+        self.state.set_awaited(id, settled.awaited);
         Some(settled)
-    }
-}
-
-impl Directory {
-    /// The session's current hold: its own, or the one that began when the last node at which it was entered was lost, whether
-    /// or not that has been swept yet.
-    pub fn hold(&self, session: &Session) -> Option<Hold> {
-        match &session.state {
-            State::Held(_, hold) => Some(*hold),
-            State::Left(_, left) => Some(Hold {
-                since: left.since,
-                until: left.until,
-                clean: left.takeable,
-            }),
-            State::Bound(_) | State::BoundAgain(..) => {
-                session.lost_hold(&self.ended_boots, self.protection_of(session))
-            }
-            State::Queued(_) | State::Next(..) => None,
-        }
-    }
-
-    /// Whether a session is certain to keep its slot until `until`, regardless of later reports on its connections. `protect`
-    /// is how long its version protects a slot after a clean close.
-    pub fn is_safe(&self, session: &Session, protect: Duration, until: Clock) -> bool {
-        let may_yield = self.format >= SCHEDULER_FORMAT && self.access.users.is_limited(session.id);
-        if session.is_takeable() || may_yield {
-            return false;
-        }
-        if let Some(hold) = self.hold(session) {
-            let taken = session.precedence().map(Precedence::free_from);
-            return until < hold.until && taken.is_none_or(|from| until < from);
-        }
-        // Its last connection may leave now.
-        let past = session.past();
-        let safe = if self.format < LEFT_FORMAT {
-            PREEMPT_AFTER
-        } else {
-            session.safe_for(past.client, protect)
-        };
-        until < self.clock.after(safe).max(past.safe)
-    }
-
-    /// The start of the hold, if the boot epochs of all nodes that ever entered the session have ended, regardless of the
-    /// progress of sweeps. `None` if one of them is live, or the session is not bound.
-    pub fn deserted(&self, session: &Session) -> Option<Clock> {
-        let gone = |entry: &Entry| self.boot_over(entry.at());
-        let hold = self.hold(session)?;
-        session.entries.iter().all(gone).then_some(hold.since)
-    }
-
-    /// The last time that any boot epoch ended. No session was deserted later.
-    pub fn last_loss(&self) -> Option<Clock> {
-        self.ended_boots.values().map(|boots| boots.ended_at).max()
-    }
-
-    /// The nodes that have a connection in the session, in their current boot epochs.
-    pub fn entered<'a>(&'a self, session: &'a Session) -> impl Iterator<Item = NodeBoot> + 'a {
-        session
-            .entries
-            .iter()
-            .filter(|entry| entry.inside && !self.boot_over(entry.at()))
-            .map(|entry| entry.at())
     }
 }

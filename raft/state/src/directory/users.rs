@@ -3,7 +3,9 @@
 //! A user is an [`Owner`] of one tenant on one version. Only opens from format 8 on name theirs. The records here exist while an open
 //! waits, or until a session that was opened under a limit ends.
 
-use super::command::{Command, EndReason, Owner, Reply, UserId};
+use super::command::{EndReason, Owner, Reply, UserId};
+use super::due::Due;
+use super::index::Indexes;
 use super::precedence::Precedence;
 use super::queue::{QUEUE_MAX, QUEUE_TENANT_MAX};
 use super::session::{Hold, Session};
@@ -214,14 +216,14 @@ impl Directory {
             return !session.window_asked;
         }
         let is_requested = session.window_asked && self.clock < hold.since.after(session.window());
-        let is_interrupted = self.access.awaited.contains_key(&session.id)
-            || self.clock < session.lost_until(&self.ended_boots);
+        let is_interrupted =
+            session.awaited != Clock(0) || self.clock < session.lost_until(&self.ended_boots);
         !is_requested && !is_interrupted
     }
 
     fn limited(&self, user: UserId) -> impl Iterator<Item = &Session> {
         let all = (user, RequestId(Uuid::nil()))..=(user, RequestId(Uuid::max()));
-        let ids = self.access.users.sessions.range(all);
+        let ids = self.users.sessions.range(all);
         ids.filter_map(|(_, id)| self.session(*id))
             .filter(|session| !self.indexes.has_dormant_worker(session))
     }
@@ -238,17 +240,10 @@ fn yielding_order(session: &Session, hold: Hold) -> (bool, Option<Precedence>, C
 }
 
 impl Step<'_> {
-    /// Attaches a worker. Its sessions have not counted while it was dormant, so their users may now exceed the limit (C-QUE-2c).
-    pub(super) fn admit_limited(&mut self, admit: Command, worker: WorkerId, limit: u32) -> Reply {
-        let was_dormant = self.state.is_dormant(worker);
-        let reply = self.run(admit);
-        let Some(version) = self
-            .state
-            .worker(worker)
-            .filter(|_| was_dormant)
-            .map(|worker| worker.version)
-        else {
-            return reply;
+    /// The sessions of a worker have not counted while it was dormant, so their users may now exceed the limit (C-QUE-2c).
+    pub(super) fn limit_returned(&mut self, worker: WorkerId, limit: u32) {
+        let Some(version) = self.state.worker(worker).map(|worker| worker.version) else {
+            return;
         };
         let state = &*self.state;
         let mut returned = BTreeMap::<UserId, Vec<_>>::new();
@@ -257,7 +252,6 @@ impl Step<'_> {
             .filter(|session| !session.is_takeable() && state.yields_to_its_user(session))
         {
             if let Some((user, hold)) = state
-                .access
                 .users
                 .records
                 .limited
@@ -284,24 +278,28 @@ impl Step<'_> {
             }
         }
         self.serve(version);
-        reply
     }
 
     pub(super) fn interrupt(&mut self, id: RequestId) -> Reply {
         if let Some(session) = self.state.session(id) {
-            self.await_client(id, self.now().after(session.window()));
+            let until = self.awaited(session, self.now().after(session.window()));
+            self.state.set_awaited(id, until);
         }
         Reply::Done
     }
 
-    /// Keeps a session from yielding to its user before `until`. The deadline also causes an entry then, which the user's waiting
-    /// opens see.
-    pub(super) fn await_client(&mut self, id: RequestId, until: Clock) {
-        let access = &self.state.access;
-        let before = access.awaited.get(&id).copied().unwrap_or(self.now());
-        if self.state.format >= RESERVATION_FORMAT && access.users.is_limited(id) && before < until
-        {
-            self.state.set_awaited(id, Some(until));
+    /// The `awaited` that keeps a session from yielding to its user before `until`. That deadline also causes an entry, which the
+    /// user's waiting opens see.
+    pub(super) fn awaited(&self, session: &Session, until: Clock) -> Clock {
+        let before = Some(session.awaited)
+            .filter(|time| *time != Clock(0))
+            .unwrap_or(self.now());
+        let is_limited =
+            self.state.format >= RESERVATION_FORMAT && self.state.users.is_limited(session.id);
+        if is_limited && before < until {
+            until
+        } else {
+            session.awaited
         }
     }
 
@@ -345,10 +343,20 @@ impl Step<'_> {
         } else {
             return true;
         };
-        let users = &self.state.access.users;
+        let users = &self.state.users;
         let displaced = user.and_then(|user| users.displaced_by(user, tenants));
         displaced
             .inspect(|id| self.finish(*id, EndReason::QueueFull))
             .is_some()
+    }
+}
+
+impl Indexes {
+    /// Moves the deadline of a session's `awaited`.
+    pub(super) fn awaited_changed(&mut self, id: RequestId, before: Clock, after: Clock) {
+        if before != after {
+            let [before, after] = [before, after].map(|time| (time != Clock(0)).then_some(time));
+            self.moved(Due::Awaited(id), before, after);
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! A worker's record and states, and the commands that attach, detach, drain and remove it.
+//! A worker's record and states, and the commands that detach, drain and remove it.
 //!
 //! ```text
 //!            AttachWorker            last attachment goes               grace period           no sessions
@@ -12,11 +12,14 @@
 //! immediately, while ticks sweep them. `WorkerDead` leads there from any state. [`super::contact`] has the grace period, and
 //! [`super::dormant`] the time after it.
 
-use super::command::{AttachRefusal, Command, DrainReason, Effect, EndReason, Reply};
+use super::command::{DrainReason, Effect, EndReason, Reply, SidecarHost, Terms};
+use super::sidecar::Contact;
 use super::{EndedBoots, Step};
+use crate::format::{ACCESS_FORMAT, ISOLATION_FORMAT, RESERVATION_FORMAT, SCHEDULER_FORMAT};
 use crate::machine::{Clock, SLOTS_MAX};
 use crate::maps::SortedMap;
-use pontoon_proto::id::{FunctionId, NodeBoot, NodeId, VersionId, WorkerId};
+use crate::record::record;
+use pontoon_proto::id::{FunctionId, KeyId, NodeBoot, NodeId, VersionId, WorkerId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,30 +45,44 @@ pub const LOST_MEMORY: Duration = Duration::from_secs(600);
 /// Number of consecutive opens without a tunnel after which a worker is drained.
 pub const FAILED_LINKS_MAX: u32 = 3;
 
-/// A worker's record.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Worker {
-    /// Identifies one worker incarnation.
-    pub id: WorkerId,
-    /// For display.
-    pub name: Arc<str>,
-    /// The worker's function.
-    pub function: FunctionId,
-    /// The worker's version.
-    pub version: VersionId,
-    /// Maximum number of its sessions, 1..=16384. It may have more after this was lowered.
-    pub slots: u32,
-    /// The newest control stream at each node, in node order. Those of ended boot epochs are ignored. Closed ones stay, so that
-    /// older messages are recognized.
-    pub attachments: Vec<Attachment>,
-    /// Why it gets no new sessions.
-    pub draining: BTreeSet<DrainReason>,
-    /// Number of opens in a row that got no tunnel.
-    pub failed_links: u32,
-    /// The end of its grace period, while it has no control stream; the next check of a dormant worker.
-    pub lost_at: Option<Clock>,
-    /// It is lost; its sessions are being swept.
-    pub lost: bool,
+record! {
+    /// A worker's record.
+    pub struct Worker: WorkerField {
+        /// Identifies one worker incarnation.
+        id: WorkerId,
+        /// For display.
+        name: Arc<str>,
+        /// The worker's function.
+        function: FunctionId,
+        /// The worker's version.
+        version: VersionId,
+        /// Maximum number of its sessions, 1..=16384. It may have more after this was lowered.
+        slots: u32,
+        /// The newest control stream at each node, in node order. Those of ended boot epochs are ignored. Closed ones stay, so that
+        /// older messages are recognized.
+        attachments: Vec<Attachment>,
+        /// Why it gets no new sessions.
+        draining: BTreeSet<DrainReason>,
+        /// Number of opens in a row that got no tunnel.
+        failed_links: u32,
+        /// The end of its grace period, while it has no control stream; the next check of a dormant worker.
+        lost_at: Option<Clock>,
+        /// It is lost; its sessions are being swept.
+        lost: bool,
+    } optional {
+        /// Its last valid key.
+        key: Option<KeyId> => Key(ACCESS_FORMAT),
+        /// The contact with its sidecar.
+        contact: Option<Contact> => Contact(ACCESS_FORMAT),
+        /// Its sidecar's machine.
+        host: Option<Arc<SidecarHost>> => Host(ISOLATION_FORMAT),
+        /// For a spare worker, how long a stateless call waits for others first, in milliseconds.
+        spare_after_ms: Option<u64> => SpareAfterMs(SCHEDULER_FORMAT),
+        /// The terms under which it keeps its sessions; `None` if it is stateless.
+        terms: Option<Terms> => Terms(RESERVATION_FORMAT),
+        /// The address of its server on its machine, if its sidecar has reported it.
+        server: Option<Arc<str>> => Server(RESERVATION_FORMAT),
+    }
 }
 
 /// The newest control stream of a worker at one node.
@@ -80,6 +97,29 @@ pub struct Attachment {
 }
 
 impl Worker {
+    /// A worker without attachments or optional fields.
+    pub(super) fn new(
+        id: WorkerId,
+        name: &str,
+        function: FunctionId,
+        version: VersionId,
+        slots: u32,
+    ) -> Self {
+        let name = name[..name.floor_char_boundary(NAME_MAX)].into();
+        Self::of((
+            id,
+            name,
+            function,
+            version,
+            slots,
+            Vec::new(),
+            BTreeSet::new(),
+            0,
+            None,
+            false,
+        ))
+    }
+
     /// Whether its record shows that it takes new sessions. Attachments of ended boot epochs still count here, until it is
     /// settled.
     pub(super) fn is_ready(&self) -> bool {
@@ -98,20 +138,16 @@ impl Worker {
         ended_boots: &SortedMap<NodeId, EndedBoots>,
         grace: Duration,
     ) -> Option<Worker> {
-        let mut next = self.clone();
-        let mut went = None;
-        next.attachments.retain(|one| {
-            let over = ended_boots
+        let ended = |one: &Attachment| {
+            ended_boots
                 .get(&one.at.node)
-                .filter(|boots| boots.ended(one.at));
-            if let (Some(boots), true) = (over, one.open) {
-                went = went.max(Some(boots.ended_at));
-            }
-            over.is_none()
-        });
-        if next.attachments.len() == self.attachments.len() {
-            return None;
-        }
+                .filter(|boots| boots.ended(one.at))
+        };
+        self.attachments.iter().find_map(ended)?;
+        let open = self.attachments.iter().filter(|one| one.open);
+        let went = open.filter_map(ended).map(|boots| boots.ended_at).max();
+        let mut next = self.clone();
+        next.attachments.retain(|one| ended(one).is_none());
         if let Some(went) = went {
             next.lose_at(went.after(grace));
         }
@@ -126,7 +162,7 @@ impl Worker {
     }
 
     /// Records that a stream opened or closed. Returns false if the report is a duplicate or outdated.
-    fn note(&mut self, at: NodeBoot, stream: u64, open: bool) -> bool {
+    pub(super) fn note(&mut self, at: NodeBoot, stream: u64, open: bool) -> bool {
         let attachment = Attachment { at, stream, open };
         match self
             .attachments
@@ -149,111 +185,7 @@ impl Worker {
     }
 }
 
-/// Truncates a name to `NAME_MAX` bytes, at a character boundary.
-fn cut(name: &str) -> &str {
-    let mut end = name.len().min(NAME_MAX);
-    while !name.is_char_boundary(end) {
-        end -= 1;
-    }
-    &name[..end]
-}
-
-/// The arguments of an `AttachWorker`.
-pub(super) struct Attaching {
-    pub(super) worker: WorkerId,
-    pub(super) name: String,
-    pub(super) function: FunctionId,
-    pub(super) version: VersionId,
-    pub(super) slots: u32,
-    pub(super) at: NodeBoot,
-    pub(super) stream: u64,
-}
-
-impl Attaching {
-    /// The fields of an `AttachWorker`; `None` for other commands.
-    pub(super) fn of(command: Command) -> Option<Self> {
-        let Command::AttachWorker {
-            worker,
-            name,
-            function,
-            version,
-            slots,
-            at,
-            stream,
-        } = command
-        else {
-            return None;
-        };
-        Some(Self {
-            worker,
-            name,
-            function,
-            version,
-            slots,
-            at,
-            stream,
-        })
-    }
-}
-
 impl Step<'_> {
-    /// A control stream opened: creates the worker or adds to it, applies `prepare`, and then serves waiting opens.
-    pub(super) fn attach(
-        &mut self,
-        attaching: Attaching,
-        prepare: impl FnOnce(&mut Worker),
-    ) -> Reply {
-        let Attaching {
-            worker: id,
-            name,
-            function,
-            version,
-            slots,
-            at,
-            stream,
-        } = attaching;
-        let known = self.state.workers.get(&id);
-        if self.state.lost.contains_key(&id) || known.is_some_and(|worker| worker.lost) {
-            return Reply::AttachRefused(AttachRefusal::Lost);
-        }
-        let same = known.is_none_or(|worker| {
-            (worker.function, worker.version, worker.slots) == (function, version, slots)
-        });
-        if !same || !(1..=SLOTS_MAX).contains(&slots) {
-            return Reply::AttachRefused(AttachRefusal::Changed);
-        }
-        if self.state.boot_over(at) {
-            return Reply::AttachRefused(AttachRefusal::StaleNode);
-        }
-        self.retire_before(at);
-        let known = self
-            .state
-            .worker_or_dormant(id)
-            .map(|worker| self.settled_copy(worker));
-        let mut worker = known.unwrap_or_else(|| Worker {
-            id,
-            name: Arc::from(cut(&name)),
-            function,
-            version,
-            slots,
-            attachments: Vec::new(),
-            draining: BTreeSet::new(),
-            failed_links: 0,
-            lost_at: None,
-            lost: false,
-        });
-        if worker.note(at, stream, true) {
-            worker.lost_at = None;
-            if worker.draining.remove(&DrainReason::Dormant) {
-                self.report_slots(id, false);
-            }
-            prepare(&mut worker);
-            self.state.put_worker(worker);
-            self.serve(version);
-        }
-        Reply::Attached
-    }
-
     /// Records the end of a control stream. Ignored if a newer stream has replaced it, or its node's boot epoch has ended.
     pub(super) fn detach(
         &mut self,
@@ -270,7 +202,8 @@ impl Step<'_> {
         if let Some(mut worker) = self.settled_worker(id)
             && worker.note(at, stream, false)
         {
-            worker.lose_at(self.record_close(id, silent, stopped));
+            let lost_at = worker.record_close(self.now(), silent, stopped);
+            worker.lose_at(lost_at);
             self.state.put_worker(worker);
             // A successor would have nothing to take over.
             if stopped && self.state.indexes.first_session_of(id).is_none() {
@@ -392,7 +325,7 @@ impl Step<'_> {
             .map(|worker| self.settled_copy(worker))
     }
 
-    fn settled_copy(&self, worker: &Worker) -> Worker {
+    pub(super) fn settled_copy(&self, worker: &Worker) -> Worker {
         self.state.settled(worker).unwrap_or_else(|| worker.clone())
     }
 }

@@ -2,20 +2,57 @@
 //! with the catalog, and emits the commands that create or update them.
 
 use super::{Outcome, Planner, free_id};
-use crate::apply::fields::{Record, find_function};
+use crate::apply::fields::Record;
 use crate::apply::file;
 use crate::apply::file::File;
 use crate::apply::table::Place;
-use crate::public_routes;
-use crate::trust;
-use crate::write::check_subject;
-use pontoon_net::external::ExternalServer;
+use crate::function_names::find_function;
+use crate::keys::{self, check_subject};
+use crate::{public_routes, trust};
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
-use pontoon_raft::catalog::KeySpec;
-use pontoon_raft::catalog::command::{
-    Command, KeyKind, Restrictions, Setting, SigningKeys, TrustedParty,
-};
+use pontoon_raft::catalog::command::{Command, Key, KeyField, KeyKind, Trust};
 use pontoon_raft::catalog::public_hash;
+use pontoon_raft::record::{Field as _, Record as _};
+use std::collections::BTreeSet;
+use uuid::Uuid;
+
+/// The key in a catalog file of the first immutable setting in which two keys with the same hash differ.
+fn difference(one: &Key, other: &Key) -> Option<&'static str> {
+    let scope = match (&one.kind, &other.kind) {
+        (
+            KeyKind::Client { tenant, functions },
+            KeyKind::Client {
+                tenant: other,
+                functions: others,
+            },
+        ) if tenant == other => (
+            "functions",
+            BTreeSet::from_iter(functions) != BTreeSet::from_iter(others),
+        ),
+        (KeyKind::Admin(role), KeyKind::Admin(other)) => ("role", role != other),
+        (kind, other) => ("sha256", kind != other),
+    };
+    let head = [
+        scope,
+        ("subject", one.subject != other.subject),
+        ("expires", one.expires_unix != other.expires_unix),
+    ];
+    let is_fixed = |field: &&KeyField| {
+        !matches!(
+            field,
+            KeyField::Times(_) | KeyField::NoManage(_) | KeyField::AbortedAt(_)
+        )
+    };
+    let key = head
+        .into_iter()
+        .find_map(|(key, differs)| differs.then_some(key));
+    key.or_else(|| {
+        one.changes_from(other)
+            .iter()
+            .find(is_fixed)
+            .map(KeyField::name)
+    })
+}
 
 impl Planner<'_> {
     pub(super) fn keys_and_trusts(
@@ -43,7 +80,11 @@ impl Planner<'_> {
                         key,
                         KeyKind::Client {
                             tenant,
-                            functions: this.function_ids(&key.place, tenant, &key.functions)?,
+                            functions: this.function_ids(
+                                &key.place,
+                                tenant,
+                                &key.patch.function_ids,
+                            )?,
                         },
                     )
                 });
@@ -74,10 +115,12 @@ impl Planner<'_> {
 
     /// The hash of a tenant's key in the file. A public key has no secret, so it is the stored one with the same settings.
     pub(super) fn hash_of(&self, tenant: TenantId, key: &file::Key) -> Option<[u8; 32]> {
-        if !key.spec.public {
-            return Some(key.spec.sha256.0);
+        if let Some(hash) = key.hash {
+            return Some(hash.0);
         }
-        let functions = self.function_ids(&key.place, tenant, &key.functions).ok()?;
+        let functions = self
+            .function_ids(&key.place, tenant, &key.patch.function_ids)
+            .ok()?;
         let function = *functions.first()?;
         // A revoked key comes last. It matches too, so that an unchanged file can't undo a revocation.
         let revoked = self
@@ -85,116 +128,111 @@ impl Planner<'_> {
             .keys()
             .filter(|one| one.revoked && one.only_function() == Some(function));
         let mut known = self.catalog.public_keys(function).chain(revoked);
-        let spec = KeySpec {
-            kind: KeyKind::Client { tenant, functions },
-            ..key.spec.clone()
-        };
+        let wanted = self.resolve_key(key, KeyKind::Client { tenant, functions });
         known
-            .find(|one| self.catalog.key_spec(one).difference(&spec).is_none())
+            .find(|one| difference(one, &wanted).is_none())
             .map(|one| one.hash)
+    }
+
+    /// The record of a key in the file, without its id.
+    fn resolve_key(&self, key: &file::Key, kind: KeyKind) -> Key {
+        let hash = key.hash.map_or([0; 32], |hash| hash.0);
+        keys::resolve(
+            &key.patch,
+            Key::new(KeyId(Uuid::nil()), kind, hash, self.actor()),
+        )
     }
 
     fn key(&mut self, key: &file::Key, kind: KeyKind) -> Outcome {
         let place = &key.place;
-        let mut spec = KeySpec {
-            kind,
-            ..key.spec.clone()
-        };
-        let hash = match spec.kind {
+        let mut wanted = self.resolve_key(key, kind);
+        let hash = match wanted.kind {
             KeyKind::Client { tenant, .. } => self.hash_of(tenant, key),
-            KeyKind::Worker { .. } | KeyKind::Admin(_) => Some(spec.sha256.0),
+            KeyKind::Worker { .. } | KeyKind::Admin(_) => Some(wanted.hash),
         };
         if let Some(known) = hash
             .and_then(|hash| self.catalog.key_by_hash(&hash))
             .cloned()
         {
-            self.list(Record::Key(known.id), place, "sha256")?;
-            if known.revoked && spec.public {
-                let text = format!(
-                    "the public key {} has these settings and is revoked: remove it, or give it another subject to open its routes again",
-                    known.id
-                );
-                return Err(place.error("public", text));
-            }
-            if known.revoked {
-                return Err(place.error(
-                    "sha256",
-                    format!(
-                        "key {} has this hash and is revoked: remove it, or generate a new key",
-                        known.id
-                    ),
-                ));
-            }
-            return match self.catalog.key_spec(&known).difference(&spec) {
-                Some(name) => Err(place.error(name, format!("key {} has this hash with another scope or other settings, and keys can't be changed: generate a new key", known.id))),
-                None if place.has("manage") && spec.no_manage == self.catalog.key_may_manage(known.id) => {
-                    self.set(place, "manage", Setting::NoManage(known.id), spec.no_manage.into())
-                }
-                None => Ok(()),
-            };
+            return self.stored_key(place, &known, &wanted);
         }
-        if matches!(spec.kind, KeyKind::Client { .. }) {
-            check_subject(&spec.subject)
+        if matches!(wanted.kind, KeyKind::Client { .. }) {
+            check_subject(&wanted.subject)
                 .map_err(|status| place.error("subject", status.message()))?;
-            spec.no_manage |= !place.has("manage");
         }
-        public_routes::check_stateless(&self.catalog, &spec)
+        public_routes::check_stateless(&self.catalog, &wanted)
             .map_err(|text| place.error("public", text))?;
-        let seed = if spec.public {
-            [key.functions.concat(), spec.allow.concat()].concat()
-        } else {
-            spec.sha256.into()
-        };
-        spec.id = KeyId(free_id(&["key", &seed], |id| {
+        let seed = key.hash.map_or_else(
+            || [key.patch.function_ids.concat(), wanted.allow.concat()].concat(),
+            String::from,
+        );
+        wanted.id = KeyId(free_id(&["key", &seed], |id| {
             self.catalog.key(KeyId(id)).is_some()
         }));
-        if spec.public {
-            spec.sha256.0 = public_hash(spec.id);
+        if wanted.public {
+            wanted.hash = public_hash(wanted.id);
         }
-        self.list(Record::Key(spec.id), place, "sha256")?;
-        for (key, command) in spec.commands(&self.actor()) {
-            self.run_command(place, key, command)?;
-        }
-        Ok(())
+        self.list(Record::Key(wanted.id), place, "sha256")?;
+        self.run_fields(place, wanted.fields_since(0), |fields| {
+            wanted.head().with(fields).into()
+        })
     }
 
-    fn trust(&mut self, tenant: TenantId, wanted: &file::Trust) -> Outcome {
-        let place = &wanted.place;
-        let request = &wanted.request;
-        let clear_text = self.options.clear_text;
-        let party = trust::party(request).map_err(|status| place.error("", status.message()))?;
-        self.list(Record::Trust(tenant, party.clone()), place, "")?;
-        let keys_key = if place.has("jwks") {
-            "jwks"
-        } else {
-            "jwks_uri"
-        };
-        let keys = trust::signing_keys(request, clear_text)
-            .map_err(|status| place.error(keys_key, status.message()))?;
-        if let (TrustedParty::Issuer { issuer, .. }, None) = (&party, &keys) {
-            ExternalServer::parse(issuer, clear_text).map_err(|why| place.error("issuer", why))?;
+    fn stored_key(&mut self, place: &Place, known: &Key, wanted: &Key) -> Outcome {
+        let id = known.id;
+        self.list(Record::Key(id), place, "sha256")?;
+        if known.revoked && wanted.public {
+            let text = format!(
+                "the public key {id} has these settings and is revoked: remove it, or give it another subject to open its routes again"
+            );
+            return Err(place.error("public", text));
         }
-        let functions = self.function_ids(place, tenant, &wanted.functions)?;
-        let present = &self.catalog.trust_rules(&party).restrictions.functions;
-        if let Some(id) = functions
-            .iter()
-            .find(|id| !self.catalog.may_call(tenant, **id) && !present.contains(id))
-        {
+        if known.revoked {
             return Err(place.error(
-                "functions",
-                format!("this tenant may not call function {id}"),
+                "sha256",
+                format!("key {id} has this hash and is revoked: remove it, or generate a new key"),
             ));
         }
-        let restrictions = Restrictions {
-            subjects: wanted.subjects.clone(),
-            claims: wanted.claims.clone(),
-            functions,
+        if let Some(name) = difference(known, wanted) {
+            let text = format!(
+                "key {id} has this hash with another scope or other settings, and keys can't be changed: generate a new key"
+            );
+            return Err(place.error(name, text));
+        }
+        if !place.has("manage") || wanted.no_manage == known.no_manage {
+            return Ok(());
+        }
+        let fields = vec![KeyField::NoManage(wanted.no_manage)];
+        self.run_command(
+            place,
+            "manage",
+            Command::ChangeKey {
+                id,
+                fields,
+                actor: self.actor(),
+            },
+        )
+    }
+
+    fn trust(&mut self, tenant: TenantId, of: &file::Trust) -> Outcome {
+        let place = &of.place;
+        let party = trust::party(&of.patch).map_err(|status| place.error("", status.message()))?;
+        self.list(Record::Trust(tenant, party.clone()), place, "")?;
+        let new = Trust::of((party.clone(), tenant));
+        let stored = self
+            .catalog
+            .trust(&party)
+            .map_or_else(|| new.clone(), |known| Trust::clone(known));
+        let base = Trust {
+            manage: stored.manage,
+            ..new
         };
-        trust::check_strangers(&self.catalog, &party, &restrictions).map_err(|problem| {
+        let wanted = trust::resolve(&self.catalog, &of.patch, base, self.options.clear_text);
+        let wanted = wanted.map_err(|error| place.error(error.key, error.text))?;
+        trust::check_strangers(&self.catalog, &wanted).map_err(|problem| {
             place.error("subjects", format!("{problem}: add `subjects` or `claims`, or admit all of them with `subjects = [\"*\"]`"))
         })?;
-        let is_new = self.catalog.tenant_trusting(&party).is_none();
-        let manage = request.manage.or(is_new.then_some(false));
+        let actor = self.actor();
         self.run_command(
             place,
             "",
@@ -202,24 +240,14 @@ impl Planner<'_> {
                 party: party.clone(),
                 tenant,
                 trusted: true,
-                actor: self.actor(),
+                actor: actor.clone(),
             },
         )?;
-        if let Some(command) = manage
-            .and_then(|manage| trust::manage_command(&self.catalog, &party, manage, self.actor()))
-        {
-            self.run_command(place, "manage", command)?;
-        }
-        let keys = Some(keys.unwrap_or(SigningKeys::Discovery));
-        self.run_command(
-            place,
-            "",
-            Command::SetTrustRules {
-                party,
-                restrictions: Some(restrictions),
-                keys,
-                actor: self.actor(),
-            },
-        )
+        let change = |fields| Command::ChangeTrust {
+            party: party.clone(),
+            fields,
+            actor: actor.clone(),
+        };
+        self.run_fields(place, wanted.changes_from(&stored), change)
     }
 }

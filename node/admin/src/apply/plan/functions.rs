@@ -6,12 +6,13 @@ use crate::apply::fields;
 use crate::apply::fields::Record;
 use crate::apply::file;
 use crate::apply::table::Place;
-use crate::apply::version::{keep_omitted, with_safe_defaults};
-use crate::read::names;
+use crate::apply::version::resolve_stored;
+use crate::function_names::{ambiguous, own_functions};
+use crate::patch::{self, Base};
+use crate::version_settings::InvalidSetting;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
-use pontoon_raft::catalog::command::{Command, Entity, Function};
-use pontoon_raft::catalog::{SpecError, VersionSpec};
-use serde_json::Value;
+use pontoon_raft::catalog::command::{Command, Entity, Function, Version};
+use pontoon_raft::record::Record as _;
 use std::collections::BTreeSet;
 
 impl Planner<'_> {
@@ -38,16 +39,13 @@ impl Planner<'_> {
         let place = &function.place;
         let identity = &function.identity;
         let name = identity.name.as_deref().unwrap_or_default();
-        let id = match (
-            identity.id,
-            &fields::own_functions(&self.catalog, tenant, name)[..],
-        ) {
+        let id = match (identity.id, &own_functions(&self.catalog, tenant, name)[..]) {
             (Some(id), _) => FunctionId(id),
             (None, [only]) => *only,
             (None, []) => FunctionId(free_id(&["function", &tenant.to_string(), name], |id| {
                 self.catalog.function(FunctionId(id)).is_some()
             })),
-            (None, several) => return Err(place.error("", fields::ambiguous(name, several))),
+            (None, several) => return Err(place.error("", ambiguous(name, several))),
         };
         self.list(Record::Function(id), place, "id")?;
         let actor = self.actor();
@@ -238,7 +236,7 @@ impl Planner<'_> {
 
     fn version(&mut self, function: FunctionId, version: &file::Version) -> Outcome<VersionId> {
         let place = &version.place;
-        let name = version.spec.name.as_deref();
+        let name = version.patch.name.as_deref();
         let id = version
             .id
             .map(VersionId)
@@ -250,43 +248,44 @@ impl Planner<'_> {
             ))
         });
         self.list(Record::Version(id), place, "id")?;
-        let present = self
-            .catalog
-            .version(id)
-            .map(|known| self.catalog.version_spec(known));
-        if present
-            .as_ref()
-            .is_some_and(|known| known.function != function)
-        {
+        let key_of = |key| {
+            if key == "private" && place.has("shared") {
+                "shared"
+            } else {
+                key
+            }
+        };
+        let invalid = |error: InvalidSetting| place.error(key_of(error.key), error.text);
+        let actor = self.actor();
+        let Some(stored) = self.catalog.version(id).cloned() else {
+            let new = Version {
+                order: self.catalog.next_order(function),
+                ..Version::new(id, function, actor)
+            };
+            let new = patch::resolve(&self.catalog, &version.patch, new, Base::Defaults)
+                .map_err(invalid)?;
+            self.run_fields(place, new.fields_since(0), |fields| {
+                new.head().with(fields).into()
+            })?;
+            return Ok(id);
+        };
+        if stored.function != function {
             return Err(place.error(
                 "id",
                 "this version belongs to another function, which can't be changed",
             ));
         }
-        let mut spec = VersionSpec {
+        let wanted = resolve_stored(&self.catalog, version.patch.clone(), &stored, place)
+            .map_err(invalid)?;
+        if let Some(key) = patch::immutable_difference(&wanted, &stored) {
+            return Err(place.error(key_of(key), "differs from the existing version, and can't be changed: add a version with another name"));
+        }
+        let change = |fields| Command::ChangeVersion {
             id,
-            function,
-            ..version.spec.clone()
+            fields,
+            actor: actor.clone(),
         };
-        match &present {
-            Some(present) => keep_omitted(&mut spec, present, place),
-            None => spec = with_safe_defaults(&spec, place),
-        }
-        let commands = spec.commands(present.as_ref(), &self.catalog, &self.actor());
-        let commands = commands.map_err(|error| match error {
-            SpecError::Immutable(key) => place.error(
-                if key == "private" && place.has("shared") { "shared" } else { key },
-                "differs from the existing version, and can't be changed: add a version with another name",
-            ),
-            SpecError::UnknownRegions(unknown) => {
-                let name = Value::from(&*unknown[0]);
-let known = names(self.catalog.regions());
-                place.error("regions", format!("there is no region {name}; regions: {known}"))
-            }
-        })?;
-        for (key, command) in commands {
-            self.run_command(place, key, command)?;
-        }
+        self.run_fields(place, wanted.changes_from(&stored), change)?;
         Ok(id)
     }
 }

@@ -18,10 +18,10 @@ use pontoon_proto::admin as pb;
 use pontoon_proto::id::TenantId;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
-    Command, LimitChange, Limited, Reply, Setting, Tenant, UserLimit, UserLimitChange,
+    Command, LimitChange, Limited, Reply, Tenant, UserLimit, UserLimitChange,
 };
 use pontoon_raft::directory::Directory;
-use pontoon_raft::machine::Machine as _;
+use pontoon_raft::record::Field;
 use pontoon_schema::derived_id;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ pub(super) fn plan(
         .filter_map(|record| change(record, catalog, &planner.catalog))
         .collect();
     let warnings = planner.listed.iter().filter_map(|record| match record {
-        Record::Trust(tenant, party) => trusts::warning(&planner.catalog, party, *tenant),
+        Record::Trust(_, party) => trusts::warning(&planner.catalog, planner.catalog.trust(party)?),
         _ => None,
     });
     let cure = || "add `subjects` or `claims` to it".to_owned();
@@ -162,12 +162,7 @@ impl Planner<'_> {
     fn run_command(&mut self, place: &Place, key: &str, command: Command) -> Outcome {
         self.index += 1;
         let is_audited = !matches!(command, Command::UnlockNames { .. });
-        match self.catalog.apply(
-            self.index,
-            self.catalog.clock(),
-            command.clone(),
-            &mut Vec::new(),
-        ) {
+        match self.catalog.try_command(self.index, command.clone()) {
             Reply::Done => {}
             rejected => return Err(place.error(key, rejected.to_string())),
         }
@@ -193,16 +188,27 @@ impl Planner<'_> {
         self.options.actor.clone()
     }
 
-    fn set(&mut self, place: &Place, key: &str, setting: Setting, value: u64) -> Outcome {
-        self.run_command(
-            place,
-            key,
-            Command::Set {
-                setting,
-                value,
-                actor: self.actor(),
-            },
-        )
+    /// As [`Self::run_command`] for a command with fields. A rejection is an error at the first one that causes it.
+    fn run_fields<F: Field>(
+        &mut self,
+        place: &Place,
+        fields: Vec<F>,
+        command: impl Fn(Vec<F>) -> Command,
+    ) -> Outcome {
+        self.run_command(place, "", command(fields.clone()))
+            .or_else(|_| {
+                let is_rejected = |count: &usize| {
+                    self.catalog
+                        .clone()
+                        .try_command(0, command(fields[..*count].to_vec()))
+                        != Reply::Done
+                };
+                let last = (0..=fields.len())
+                    .find(is_rejected)
+                    .and_then(|count| fields[..count].last());
+                let key = last.map(Field::name).filter(|name| place.has(name));
+                self.run_command(place, key.unwrap_or_default(), command(fields.clone()))
+            })
     }
 
     fn limit(&mut self, place: &Place, of: Limited, change: LimitChange) -> Outcome {
@@ -263,7 +269,16 @@ impl Planner<'_> {
             }
         }
         if let Some(suspended) = tenant.suspended {
-            self.set(place, "suspended", Setting::Suspended(id), suspended.into())?;
+            let actor = self.actor();
+            self.run_command(
+                place,
+                "suspended",
+                Command::SetSuspended {
+                    tenant: id,
+                    suspended,
+                    actor,
+                },
+            )?;
         }
         Ok(id)
     }

@@ -40,7 +40,7 @@ impl Planner<'_> {
                 tenant
                     .trusts
                     .iter()
-                    .filter_map(|one| Some(Record::Trust(*id, trust::party(&one.request).ok()?))),
+                    .filter_map(|one| Some(Record::Trust(*id, trust::party(&one.patch).ok()?))),
             );
         }
         let catalog = &self.catalog;
@@ -53,9 +53,12 @@ impl Planner<'_> {
                 }
                 KeyKind::Admin(_) => None,
             });
-        let parties = catalog
-            .parties()
-            .map(|(party, tenant)| (Record::Trust(tenant, party.clone()), tenant));
+        let parties = catalog.trusts().map(|trust| {
+            (
+                Record::Trust(trust.tenant, trust.party.clone()),
+                trust.tenant,
+            )
+        });
         let functions = places
             .keys()
             .flat_map(|tenant| catalog.functions_of(*tenant))
@@ -81,7 +84,7 @@ impl Planner<'_> {
         let entity = match record.clone() {
             Record::Key(id) => {
                 let abort_at = self.options.abort_at;
-                let mut commands = self.catalog.revocation(id, abort_at, &actor).into_iter();
+                let mut commands = Command::revocation(id, abort_at, &actor).into_iter();
                 return commands.try_for_each(|command| self.run_command(place, "", command));
             }
             Record::Trust(tenant, party) => {

@@ -44,7 +44,7 @@ impl<J: SessionService> Lookup<'_, J> {
         let own = request
             .versions
             .iter()
-            .map(|version| Duration::from_millis(version.policy.window_ms))
+            .map(|version| Duration::from_millis(version.window_ms))
             .max();
         request.window = request
             .window

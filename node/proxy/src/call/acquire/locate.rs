@@ -389,10 +389,7 @@ impl<J: SessionService> Lookup<'_, J> {
                         .versions
                         .iter()
                         .find(|one| one.id == joined.version());
-                    (
-                        joined.id(),
-                        version.map_or(Pin::Connection, |one| one.policy.pin),
-                    )
+                    (joined.id(), version.map_or(Pin::Connection, |one| one.pin))
                 });
                 connection.with_pins(|pins| match pinned {
                     None | Some((_, Pin::Never)) => pins.failed(&key),
@@ -534,7 +531,7 @@ impl<J: SessionService> Lookup<'_, J> {
                 let versions = catalog.versions_of(self.request.function);
                 let versions = versions.filter(|one| self.caller.may_run(one.id));
                 let mut request = self.request.with_versions(versions.cloned().collect());
-                request.private = admit::any_private(&catalog, &request.versions);
+                request.private = admit::any_private(&request.versions);
                 Ok(Some(request))
             }
             None if matches!(self.head.session, Wanted::Named(_)) => {

@@ -42,7 +42,7 @@ pub(super) fn lookup<'a, J: SessionService>(
         && !head.absorb
         && !call.parts.headers.contains_key(ORIGIN);
     let shared = may_share
-        .then(|| caller.shares(&catalog, terms.function.id, version))
+        .then(|| caller.shares(terms.function.id, version))
         .flatten();
     if shared.is_some() && !admit::live_in_one_region(&catalog, &terms.versions) {
         return Err(Fault::SeveralRegions);
@@ -58,7 +58,7 @@ pub(super) fn lookup<'a, J: SessionService>(
             .of(&catalog, caller.tenant, caller.owner, caller.subject())
     });
     let request = CallRequest {
-        private: admit::any_private(&catalog, &terms.versions),
+        private: admit::any_private(&terms.versions),
         named: version.is_some(),
         shared,
         name,

@@ -152,7 +152,7 @@ fn preference<J: SessionService>(
 /// A hash of the header by which a version groups calls. Nothing else of the header is kept.
 fn affinity<J: SessionService>(call: &Call<'_, J>, version: VersionId) -> Option<u64> {
     let catalog = call.cx.catalog.state();
-    let name = catalog.affinity(version).filter(|name| !name.is_empty())?;
+    let name = catalog.version(version)?.affinity.as_deref()?;
     // Clients may split a cookie into several headers.
     let values = call.parts.headers.get_all(name);
     let value: Vec<u8> = values

@@ -12,10 +12,9 @@ use pontoon_auth::{Claims, Holder, Rejected, Signer};
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Head;
-use pontoon_proto::id::TenantId;
 use pontoon_proto::key::{self, MalformedKey};
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{TrustRules, TrustedParty};
+use pontoon_raft::catalog::command::{Trust, TrustedParty};
 use pontoon_scheduler::SessionService;
 use std::sync::Arc;
 
@@ -142,27 +141,18 @@ async fn by_key<J: SessionService>(cx: &Context<J>, key: &str) -> Result<Caller,
     Ok(caller)
 }
 
-/// A trust that matches a token's issuer and one of its audiences.
-struct Trust<'a> {
-    audience: &'a str,
-    tenant: TenantId,
-    rules: Arc<TrustRules>,
-    may_manage: bool,
-}
-
-/// The trusts that match a token; `None` if there are none.
-fn trusts<'a>(catalog: &Catalog, issuer: &str, audiences: &[&'a str]) -> Option<Vec<Trust<'a>>> {
+/// The trusts that match a token, each with its audience; `None` if there are none.
+fn trusts<'a>(
+    catalog: &Catalog,
+    issuer: &str,
+    audiences: &[&'a str],
+) -> Option<Vec<(&'a str, Arc<Trust>)>> {
     let trusts = audiences.iter().filter_map(|audience| {
         let party = TrustedParty::Issuer {
             issuer: issuer.to_owned(),
             audience: (*audience).to_owned(),
         };
-        Some(Trust {
-            audience,
-            tenant: catalog.tenant_trusting(&party)?,
-            rules: Arc::clone(catalog.trust_rules(&party)),
-            may_manage: catalog.trust_may_manage(&party),
-        })
+        Some((*audience, Arc::clone(catalog.trust(&party)?)))
     });
     Some(trusts.collect::<Vec<_>>()).filter(|trusts| !trusts.is_empty())
 }
@@ -180,7 +170,10 @@ async fn by_token<J: SessionService>(
     let trusts = known(cx, |catalog| trusts(catalog, issuer, &audiences))
         .await?
         .unwrap_or_default();
-    if trusts.windows(2).any(|two| two[0].tenant != two[1].tenant) {
+    if trusts
+        .windows(2)
+        .any(|two| two[0].1.tenant != two[1].1.tenant)
+    {
         return Err(Rejected::invalid("its audiences belong to several tenants"));
     }
     let holder = |tenant| Holder {
@@ -194,32 +187,25 @@ async fn by_token<J: SessionService>(
     if trusts.is_empty() && is_signed_by_issuer(cx, issuer, token).await {
         return outcome.map_err(|rejected| rejected.of(holder(None)));
     }
-    for Trust {
-        audience,
-        tenant,
-        rules,
-        may_manage,
-    } in trusts
-    {
+    for (audience, trust) in trusts {
         let signer = Signer {
             issuer,
             audience,
-            keys: &rules.keys,
+            keys: &trust.keys,
         };
         let verified = cx.tokens.verify(signer, token).await;
-        let satisfied = claims.satisfy(&rules.restrictions);
+        let satisfied = claims.satisfy(&trust);
         let accepted = match (verified, satisfied) {
             (Ok(()), Ok(())) => Ok(()),
             (Ok(()), Err(reason)) => Err(Rejected::invalid(reason).of(holder(None))),
             (Err(rejected), _) if rejected.has_valid_signature() => {
-                Err(rejected.of(holder(satisfied.is_ok().then_some(tenant))))
+                Err(rejected.of(holder(satisfied.is_ok().then_some(trust.tenant))))
             }
             (Err(rejected), _) => Err(rejected),
         };
         match accepted {
             Ok(()) => {
-                let caller =
-                    Caller::with_token(tenant, signer, subject, Arc::clone(&rules), may_manage);
+                let caller = Caller::with_token(signer, subject, Arc::clone(&trust));
                 if head
                     .function
                     .is_ok_and(|function| caller.may_invoke(function))
@@ -246,13 +232,15 @@ async fn is_signed_by_issuer<J: SessionService>(
 ) -> bool {
     let catalog = cx.catalog.state();
     let audiences = Vec::from_iter(catalog.audience_of_issuer(issuer));
-    let Some(trust) = trusts(&catalog, issuer, &audiences).and_then(|mut all| all.pop()) else {
+    let Some((audience, trust)) =
+        trusts(&catalog, issuer, &audiences).and_then(|mut all| all.pop())
+    else {
         return false;
     };
     let signer = Signer {
         issuer,
-        audience: trust.audience,
-        keys: &trust.rules.keys,
+        audience,
+        keys: &trust.keys,
     };
     let verified = cx.tokens.verify(signer, token).await;
     verified.map_or_else(|rejected| rejected.has_valid_signature(), |()| true)
@@ -271,18 +259,9 @@ async fn by_authority<J: SessionService>(
     let approval =
         asked.map_err(|fault| Rejected::because(fault, "the authority did not approve it"))?;
     let account = TrustedParty::Account(approval.account.clone());
-    let trust = known(cx, |catalog| {
-        Some((
-            catalog.tenant_trusting(&account)?,
-            Arc::clone(catalog.trust_rules(&account)),
-            catalog.trust_may_manage(&account),
-        ))
-    });
-    let reason = match trust.await? {
-        Some((tenant, rules, may_manage))
-            if rules.restrictions.allows_subject(&approval.subject) =>
-        {
-            return Ok(Caller::approved(tenant, approval, rules, may_manage));
+    let reason = match known(cx, |catalog| catalog.trust(&account).cloned()).await? {
+        Some(trust) if trust.allows_subject(&approval.subject) => {
+            return Ok(Caller::approved(approval, trust));
         }
         Some(_) => "the caller matches no subject of the trust",
         None => {

@@ -15,9 +15,9 @@ pub(super) fn caller<J: SessionService>(call: &Call<'_, J>) -> Option<Caller> {
     let catalog = call.cx.catalog.state();
     let key = catalog
         .public_keys(function)
-        .find(|key| allow::matches(catalog.allowed(key.id), call.parts))?;
+        .find(|key| allow::matches(&key.allow, call.parts))?;
     let is_stranger = link::function_of_host(call) == Some(function)
         && cookies::token(&call.parts.headers).is_none()
         && !last_resort::has_any_secret(call.parts);
-    Caller::stranger(&catalog, key, clock::unix_seconds()).filter(|_| is_stranger)
+    Caller::stranger(key, clock::unix_seconds()).filter(|_| is_stranger)
 }

@@ -147,9 +147,7 @@ impl<M: SessionHandle> Connection<M> {
             .iter()
             .find(|known| known.id == version)
             .or(request.versions.first())
-            .map_or(Duration::ZERO, |known| {
-                Duration::from_millis(known.policy.idle_ms)
-            });
+            .map_or(Duration::ZERO, |known| Duration::from_millis(known.idle_ms));
         let mut state = self.state();
         let membership = state.memberships.entry(id).or_insert_with(|| {
             Box::new(Membership {

@@ -111,7 +111,7 @@ async fn mint<J: SessionService>(
     let catalog = cx.catalog.state();
     let Some(key) = caller
         .key()
-        .filter(|key| catalog.may_mint(*key))
+        .filter(|key| catalog.key(*key).is_some_and(|key| key.may_mint))
         .and_then(|key| catalog.key(key))
     else {
         let reason = Reason::Logged("only a key with --may-mint mints session tokens");

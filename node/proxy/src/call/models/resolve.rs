@@ -6,7 +6,7 @@ use crate::call::select::function_name;
 use pontoon_auth::Caller;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{FunctionId, TenantId};
-use pontoon_raft::catalog::command::{Api, Function, Version, VersionState};
+use pontoon_raft::catalog::command::{Function, Version, VersionState};
 use pontoon_raft::catalog::{Catalog, Claim, Model, Models, base_name};
 use std::sync::Arc;
 
@@ -19,9 +19,8 @@ pub(super) fn versions<'a>(
     function: FunctionId,
 ) -> impl Iterator<Item = Option<&'a Models>> + use<'a> {
     let takes_calls = move |version: &&Arc<Version>| {
-        let interface = catalog.interface(version.id);
         version.state == VersionState::Active
-            && interface.is_some_and(|one| one.api == Some(Api::Openai))
+            && version.is_openai()
             && catalog.weight(function, version.id) != Some(0)
     };
     let all = move || {

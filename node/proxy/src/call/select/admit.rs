@@ -66,8 +66,7 @@ impl CallSettings {
     /// Whether a version receives its callers' credentials. A guest's key is never forwarded to another tenant's worker.
     pub(crate) fn forwards_credentials(&self, caller: TenantId, version: VersionId) -> bool {
         let policy = self.versions.iter().find(|known| known.id == version);
-        self.function.tenant == caller
-            && policy.is_some_and(|known| known.policy.forward_credentials)
+        self.function.tenant == caller && policy.is_some_and(|known| known.forward_credentials)
     }
 }
 
@@ -118,12 +117,10 @@ pub(crate) fn admit_to_sessions(
     let mut active = Vec::new();
     let mut inactive: Vec<Vec<Arc<Version>>> = Vec::new();
     for one in catalog.versions_of(function).filter(serves).cloned() {
-        let is_alike = |others: &&mut Vec<Arc<Version>>| {
-            catalog.interface(others[0].id) == catalog.interface(one.id)
-        };
+        let is_alike = |others: &&mut Vec<Arc<Version>>| others[0].interface == one.interface;
         if one.state == VersionState::Active {
             active.push(one);
-        } else if !catalog.stateless(one.id) {
+        } else if !one.is_stateless() {
             match inactive.iter_mut().find(is_alike) {
                 Some(others) => others.push(one),
                 None => inactive.push(vec![one]),
@@ -133,9 +130,9 @@ pub(crate) fn admit_to_sessions(
     let of_versions = |versions: Vec<Arc<Version>>| {
         let queue_ms = versions
             .iter()
-            .map(|one| catalog.queue_ms(one.id).unwrap_or(one.policy.wait_ms));
+            .map(|one| one.queue_ms.unwrap_or(one.wait_ms));
         CallSettings {
-            interfaces: Interfaces::of(catalog, &versions),
+            interfaces: Interfaces::of(&versions),
             has_user_limits: catalog.user_limits(caller.tenant).is_some(),
             queue: Duration::from_millis(queue_ms.max().unwrap_or(0)),
             ..terms(known.clone(), versions.into(), head)
@@ -176,8 +173,8 @@ pub(crate) fn live_in_one_region(catalog: &Catalog, versions: &[Arc<Version>]) -
 }
 
 /// Whether any of these versions has private sessions.
-pub(crate) fn any_private(catalog: &Catalog, versions: &[Arc<Version>]) -> bool {
-    versions.iter().any(|version| catalog.private(version.id))
+pub(crate) fn any_private(versions: &[Arc<Version>]) -> bool {
+    versions.iter().any(|version| version.private)
 }
 
 /// Computes the terms from the largest limits of these versions. The version is not chosen yet, and the directory enforces
@@ -190,18 +187,16 @@ pub(crate) fn terms(
     let most = |limit: fn(&Version) -> u64| {
         Duration::from_millis(versions.iter().map(|v| limit(v)).max().unwrap_or(0))
     };
-    let wait = most(|version| version.policy.wait_ms);
+    let wait = most(|version| version.wait_ms);
     let wait = head.timeout.map_or(wait, |timeout| timeout.min(wait));
-    let window_max = most(|version| version.policy.window_max_ms);
+    let window_max = most(|version| version.window_max_ms);
     CallSettings {
         function,
         window: head.window.map(|asked| asked.min(window_max)),
         wait,
         queue: wait,
         timeout: head.timeout,
-        pins: versions
-            .iter()
-            .any(|version| version.policy.pin != Pin::Never),
+        pins: versions.iter().any(|version| version.pin != Pin::Never),
         versions,
         interfaces: Interfaces::default(),
         has_user_limits: false,
@@ -214,20 +209,17 @@ mod tests {
     use super::*;
     use http::HeaderMap;
     use pontoon_proto::id::TenantId;
-    use pontoon_raft::catalog::command::VersionPolicy;
 
     fn version(wait_ms: u64, window_max_ms: u64, pin: Pin) -> Arc<Version> {
         Arc::new(Version {
-            id: VersionId::from_random([1; 16]),
-            function: FunctionId::from_random([2; 16]),
-            state: VersionState::Active,
-            policy: VersionPolicy {
-                wait_ms,
-                window_max_ms,
-                pin,
-                ..VersionPolicy::default()
-            },
-            actor: String::new(),
+            wait_ms,
+            window_max_ms,
+            pin,
+            ..Version::new(
+                VersionId::from_random([1; 16]),
+                FunctionId::from_random([2; 16]),
+                String::new(),
+            )
         })
     }
 

@@ -25,7 +25,7 @@ pub(super) fn find<J: SessionService>(
     let catalog = call.cx.catalog.state();
     let is_unlimited = caller
         .key()
-        .is_some_and(|key| catalog.allowed(key).is_empty());
+        .is_some_and(|key| catalog.key(key).is_none_or(|key| key.allow.is_empty()));
     if !is_unlimited || caller.tenant != terms.function.tenant {
         let reason = "x-pontoon-worker needs a key of the function's own tenant, without --allow";
         return Err(CallError::because(

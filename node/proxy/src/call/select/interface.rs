@@ -1,7 +1,6 @@
 //! Looks up the interface settings (API, session header, session key) of the versions that a call may run on.
 
 use pontoon_proto::id::VersionId;
-use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Api, Interface, Version};
 use std::sync::Arc;
 
@@ -17,10 +16,10 @@ struct Known {
 }
 
 impl Interfaces {
-    pub(crate) fn of(catalog: &Catalog, versions: &[Arc<Version>]) -> Self {
+    pub(crate) fn of(versions: &[Arc<Version>]) -> Self {
         let known = versions
             .iter()
-            .filter_map(|version| Some((version.id, Arc::clone(catalog.interface(version.id)?))));
+            .filter_map(|version| Some((version.id, version.interface.clone()?)));
         let by_version: Vec<_> = known.collect();
         let is_complete = by_version.len() == versions.len();
         Self((!by_version.is_empty()).then(|| {

@@ -124,7 +124,8 @@ pub(super) async fn authorize<J: SessionService>(
     }
     let rules = caller
         .billed_key()
-        .map_or(&[][..], |key| catalog.allowed(key));
+        .and_then(|key| catalog.key(key))
+        .map_or(&[][..], |key| &key.allow);
     let scope = allow::scope(rules, call.parts, call.route, head.absorb)
         .map_err(|reason| CallError::because(Fault::NotAuthorized, Reason::Public(reason)))?;
     let destination = destination?;

@@ -6,7 +6,7 @@ use h2::Reason;
 use http::HeaderMap;
 use pontoon_net::clock;
 use pontoon_proto::head::grpc_timeout;
-use pontoon_raft::catalog::command::VersionPolicy;
+use pontoon_raft::catalog::command::Version;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -306,9 +306,9 @@ async fn c_fwd_1_to_9_the_worker_sees_the_request_as_the_contract_says() {
 #[tokio::test]
 async fn c_fwd_2_a_guests_credentials_never_reach_the_owners_worker() {
     let world = World::with(Plan {
-        policy: VersionPolicy {
+        policy: Version {
             forward_credentials: true,
-            ..VersionPolicy::default()
+            ..super::world::standard_version()
         },
         shared: true,
         ..Plan::default()
@@ -347,9 +347,9 @@ async fn c_err_6_owner_and_guest_never_share_a_session() {
 #[tokio::test]
 async fn c_fwd_2_version_may_opt_in_to_credentials() {
     let world = World::with(Plan {
-        policy: VersionPolicy {
+        policy: Version {
             forward_credentials: true,
-            ..VersionPolicy::default()
+            ..super::world::standard_version()
         },
         ..Plan::default()
     })

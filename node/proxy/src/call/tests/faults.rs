@@ -3,7 +3,7 @@
 use super::world::{F, NEW, Plan, World, until};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::key::{self, KeyClass};
-use pontoon_raft::catalog::command::VersionPolicy;
+use pontoon_raft::catalog::command::Version;
 use std::sync::atomic::Ordering;
 
 #[tokio::test]
@@ -115,9 +115,9 @@ async fn c_err_7_no_worker_within_the_deadline() {
     pontoon_testing::advance_time_when_idle();
     let world = World::with(Plan {
         opens: 0,
-        policy: VersionPolicy {
+        policy: Version {
             wait_ms: 200,
-            ..VersionPolicy::default()
+            ..super::world::standard_version()
         },
         ..Plan::default()
     })

@@ -6,7 +6,7 @@ use futures::future::join_all;
 use h2::Reason;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RegionId, RequestId};
-use pontoon_raft::catalog::command::{Pin, VersionPolicy};
+use pontoon_raft::catalog::command::{Pin, Version};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -58,9 +58,9 @@ async fn c_pin_1_principal_function_and_version_as_sent_have_sessions_of_their_o
 #[tokio::test]
 async fn c_pin_1_pin_never_opens_a_session_per_call() {
     let world = World::with(Plan {
-        policy: VersionPolicy {
+        policy: Version {
             pin: Pin::Never,
-            ..VersionPolicy::default()
+            ..super::world::standard_version()
         },
         ..Plan::default()
     })
@@ -481,9 +481,9 @@ async fn c_rsp_3_a_release_by_cookie_finds_the_live_one_and_clears_what_is_gone(
 async fn a_session_without_a_call_is_left_after_its_idle_time_and_entered_again() {
     pontoon_testing::advance_time_when_idle();
     let world = World::with(Plan {
-        policy: VersionPolicy {
+        policy: Version {
             idle_ms: 50,
-            ..VersionPolicy::default()
+            ..super::world::standard_version()
         },
         ..Plan::default()
     })

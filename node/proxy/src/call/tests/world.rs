@@ -25,8 +25,7 @@ use pontoon_proto::id::{FunctionId, KeyId, RegionId, RequestId, TenantId, Versio
 use pontoon_proto::key::{self, KeyClass};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
-    Command, Function, Key, KeyKind, Pin, Reply, Tenant, TrustedParty, Version, VersionPolicy,
-    VersionState,
+    Command, Function, Key, KeyKind, Pin, Reply, Tenant, TrustedParty, Version,
 };
 use pontoon_raft::machine::{Clock, Machine as _};
 use pontoon_scheduler::{
@@ -423,7 +422,8 @@ pub(super) struct Keys {
 /// The settings of a test's `World`.
 pub(super) struct Plan {
     pub(super) limits: Limits,
-    pub(super) policy: VersionPolicy,
+    /// The settings of both versions, except for the second one's pin.
+    pub(super) policy: Version,
     /// The initial number of permits for opens.
     pub(super) opens: usize,
     /// Whether the other tenant may call function F.
@@ -438,7 +438,7 @@ impl Default for Plan {
     fn default() -> Self {
         Self {
             limits: Limits::default(),
-            policy: VersionPolicy::default(),
+            policy: standard_version(),
             opens: 1 << 20,
             shared: false,
             parties: Vec::new(),
@@ -481,12 +481,8 @@ impl World {
             let version = Version {
                 id: version,
                 function: id,
-                state: VersionState::Active,
-                policy: VersionPolicy {
-                    pin,
-                    ..plan.policy.clone()
-                },
-                actor: actor(),
+                pin,
+                ..plan.policy.clone()
             };
             apply(&mut known, Command::CreateVersion(version));
         }
@@ -504,13 +500,13 @@ impl World {
         let mut make = |catalog: &mut Catalog, n: u8, subject: &str, tenant, functions| {
             let secret = key::mint(KeyClass::Client, [n; key::RANDOM_LEN]);
             let record = Key {
-                id: KeyId::from_random([n; 16]),
-                hash: key::hash(secret.expose()),
-                kind: KeyKind::Client { tenant, functions },
                 subject: subject.to_owned(),
-                expires_unix: None,
-                revoked: false,
-                actor: actor(),
+                ..Key::new(
+                    KeyId::from_random([n; 16]),
+                    KeyKind::Client { tenant, functions },
+                    key::hash(secret.expose()),
+                    actor(),
+                )
             };
             apply(catalog, Command::CreateKey(record));
             secret.expose().to_owned()
@@ -524,9 +520,7 @@ impl World {
         let new = Version {
             id: NEW,
             function: F,
-            state: VersionState::Active,
-            policy: plan.policy,
-            actor: actor(),
+            ..plan.policy
         };
         apply(&mut committed, Command::CreateVersion(new));
         if !plan.parties.is_empty() {
@@ -797,4 +791,8 @@ pub(super) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     panic!("never: {what}");
+}
+
+pub(super) fn standard_version() -> Version {
+    Version::new(V, F, String::new())
 }

@@ -72,8 +72,9 @@ impl Sessions {
             },
             ranking: placement.ranking,
             trial,
+            keeps_named: placement.keeps_named,
         };
-        let command = plan::command(ranked, placement.keeps_named);
+        let command = ranked.into_command(self.0.cluster.catalog().state().has_whole_records());
         let command = match &grant {
             Some(grant) => grant.releasing(command),
             None => command,
@@ -153,7 +154,7 @@ impl OpenGuard<'_> {
         let request = &*open.request;
         let window = request
             .window
-            .unwrap_or(Duration::from_millis(version.policy.window_ms));
+            .unwrap_or(Duration::from_millis(version.window_ms));
         let left = request.latest_deadline() - clock::now();
         command::Open {
             id: self.id,

@@ -17,9 +17,10 @@ pub(super) fn of(
     catalog: &Catalog,
 ) -> OpenOptions {
     let owner = request.owner;
-    let private = request.private && catalog.private(version);
-    let has_session_header = catalog
-        .interface(version)
+    let version = catalog.version(version);
+    let private = request.private && version.is_some_and(|one| one.private);
+    let has_session_header = version
+        .and_then(|one| one.interface.as_ref())
         .is_some_and(|interface| interface.session_header.is_some());
     let is_signed = private && has_session_header;
     let claim = |name| {
@@ -30,12 +31,12 @@ pub(super) fn of(
         NameClaim {
             name: Arc::clone(name),
             caller: owner,
-            private: private && catalog.has_private_names(version),
+            private: private && version.is_some_and(|one| !one.shared_names),
             epoch: lock.map_or(0, |lock| lock.epoch),
         }
     };
     OpenOptions {
-        pack: catalog.packs(version),
+        pack: version.is_some_and(|one| one.packs),
         avoid: BTreeSet::new(),
         user: None,
         share: request

@@ -2,7 +2,7 @@
 
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::RequestId;
-use pontoon_raft::directory::command::{Binding, Command, RankedOpen, Ranking, Reply};
+use pontoon_raft::directory::command::{Binding, Reply};
 use pontoon_raft::group::{ProposeError, Proposed};
 use pontoon_tunnel::timeouts;
 use std::time::Duration;
@@ -32,17 +32,6 @@ impl RetryReason {
             Self::Unavailable => Fault::DirectoryUnavailable,
             Self::NoSlot | Self::QueueFull | Self::NoLink => Fault::NoWorkerInTime,
         }
-    }
-}
-
-/// The smallest command that expresses an open. With `keeps_named`, it must not preempt a named session.
-pub(super) fn command(open: RankedOpen, keeps_named: bool) -> Command {
-    if keeps_named {
-        Command::OpenKeepingNamed(Box::new(open))
-    } else if open.ranking != Ranking::default() {
-        Command::OpenRanked(Box::new(open))
-    } else {
-        Command::OpenWith(Box::new((open.open, open.options)))
     }
 }
 
@@ -105,7 +94,9 @@ mod tests {
     use pontoon_proto::id::{
         FunctionId, NodeBoot, NodeId, RegionId, TenantId, VersionId, WorkerId,
     };
-    use pontoon_raft::directory::command::{EndReason, Open, OpenOptions};
+    use pontoon_raft::directory::command::{
+        Command, EndReason, Open, OpenOptions, RankedOpen, Ranking,
+    };
 
     fn id() -> RequestId {
         RequestId::mint(RegionId(1), [1; 16])
@@ -132,6 +123,7 @@ mod tests {
             options: OpenOptions::default(),
             ranking,
             trial: None,
+            keeps_named: false,
         }
     }
 
@@ -156,7 +148,14 @@ mod tests {
                 Command::OpenKeepingNamed(Box::new(plain.clone())),
             ),
         ] {
-            assert_eq!(command(open.clone(), keeps_named), expected);
+            assert_eq!(
+                RankedOpen {
+                    keeps_named,
+                    ..open.clone()
+                }
+                .into_command(false),
+                expected
+            );
         }
     }
 

@@ -164,24 +164,28 @@ impl<'a> Control<'a> {
             slots: hello.slots,
             at,
             stream: self.registration.number,
-            key: grant.key,
-            key_valid: directories
+            key: Some(grant.key),
+            is_key_invalid: !directories
                 .is_key_valid(grant.key)
                 .unwrap_or(grant.key_valid),
-            serving: self.drains.get(&DrainReason::Health) != Some(&true),
-            sidecar: SidecarInfo {
+            is_unhealthy: self.drains.get(&DrainReason::Health) == Some(&true),
+            sidecar: Some(SidecarInfo {
                 instance: self.hello.stream.instance,
                 process: self.hello.process,
                 takes_over: self.hello.succession == Succession::TakingOver,
                 grace_ms: self.grace().as_millis() as u64,
                 round_trip_us: self.heartbeat.round_trip().as_micros() as u64,
-            },
-            host: hello.host.clone(),
+            }),
+            host: Some(hello.host.clone().into()),
+            exclusive: !grant.stateless,
             spare_after_ms: hello.spare_after_ms,
             terms: self.terms(),
-            per_user: directories.per_user(grant.version),
+            per_user: directories
+                .per_user(grant.version)
+                .filter(|_| !grant.stateless),
         };
-        let reply = directories.propose(hello.region, attach.into(), timeouts::SIDECAR_GROUP);
+        let command = attach.into_command(directories.has_whole_records());
+        let reply = directories.propose(hello.region, command, timeouts::SIDECAR_GROUP);
         Box::pin(async move { attach_result(reply.await, grant.version) })
     }
 
@@ -236,8 +240,8 @@ impl<'a> Control<'a> {
         let worker = self.hello.worker;
         if let Some(address) = &self.hello.server
             && let Some(replica) = self.replica()
-            && replica.server(worker) != Some(address)
             && let Some(known) = replica.worker(worker)
+            && known.server.as_deref() != Some(address)
             && replica.attached(known).next() == self.attached
         {
             let command = Command::SetServer {

@@ -219,6 +219,10 @@ impl Directories for Seen {
         Duration::ZERO
     }
 
+    fn has_whole_records(&self) -> bool {
+        true
+    }
+
     fn per_user(&self, _version: VersionId) -> Option<u32> {
         None
     }

@@ -3,11 +3,10 @@
 use super::rules::{World, key, refused};
 use super::trust::trust;
 use crate::catalog::command::*;
-use crate::catalog::recovery::next_generation;
 use crate::catalog::{Catalog, JWKS_MAX};
 use crate::format::ACCESS_FORMAT;
 use crate::machine::{Machine, reborn};
-use pontoon_proto::id::{FunctionId, NodeId, VersionId};
+use pontoon_proto::id::{FunctionId, VersionId};
 use uuid::Uuid;
 
 const VERSION: VersionId = VersionId(Uuid::from_u128(21));
@@ -82,22 +81,27 @@ fn in_format(format: u16) -> World {
 }
 
 fn rules_of(state: &Catalog) -> (Restrictions, SigningKeys) {
-    let rules = state.trust_rules(&issuer());
-    (rules.restrictions.clone(), rules.keys.clone())
+    let Trust {
+        subjects,
+        claims,
+        functions,
+        keys,
+        ..
+    } = Trust::clone(state.trust(&issuer()).unwrap());
+    (
+        Restrictions {
+            subjects,
+            claims,
+            functions,
+        },
+        keys,
+    )
 }
 
-#[test]
-fn o_upg_2_setting_that_needs_the_next_format_is_rejected_with_the_way_to_raise_it() {
-    let command = Command::SetTrustManage {
-        party: issuer(),
-        may_manage: true,
-        actor: "ada".to_owned(),
-    };
-    let needed = crate::format::SAFE_DEFAULTS_FORMAT;
-    assert_eq!(in_format(needed).state.check_format(&command), Ok(()));
-    let rejection = in_format(needed - 1).state.check_format(&command);
-    let text = rejection.unwrap_err().to_string();
-    assert!(text.contains("finish-upgrade"), "{text}");
+fn is_private(state: &Catalog) -> bool {
+    state
+        .version(VERSION)
+        .is_some_and(|version| version.private)
 }
 
 #[test]
@@ -116,8 +120,8 @@ fn format_6_rejects_the_new_commands_and_creates_nothing() {
         assert!(why.contains("format"), "{why}");
     }
     assert_eq!(world.state.tenant_trusting(&other), None);
-    assert_eq!(**world.state.trust_rules(&issuer()), TrustRules::default());
-    assert!(!world.state.private(VERSION));
+    assert_eq!(rules_of(&world.state), Default::default());
+    assert!(!is_private(&world.state));
     assert_eq!(world.state.incarnation(), None);
 }
 
@@ -145,7 +149,7 @@ fn c_key_6_rules_are_removed_with_their_trust() {
     apply(&mut world, trust(1, issuer(), false));
     assert!(matches!(world.say(restrict), Reply::NotFound(_)));
     apply(&mut world, trust(2, issuer(), true));
-    assert_eq!(**world.state.trust_rules(&issuer()), TrustRules::default());
+    assert_eq!(rules_of(&world.state), Default::default());
 }
 
 #[test]
@@ -180,26 +184,13 @@ fn c_rsm_9_a_version_stays_private_until_it_is_deleted() {
     assert!(matches!(world.say(unknown), Reply::NotFound(_)));
     apply(&mut world, private(VERSION, 1));
     assert!(matches!(world.say(private(VERSION, 0)), Reply::Invalid(_)));
-    assert!(world.state.private(VERSION));
+    assert!(is_private(&world.state));
     let delete = Command::Delete {
         entity: Entity::Version(VERSION),
         actor: "ada".to_owned(),
     };
     apply(&mut world, delete);
-    assert!(!world.state.private(VERSION));
-}
-
-/// Both are stored in one sorted map, in which private versions sort after the generations.
-#[test]
-fn a_private_version_does_not_hide_the_generations_of_a_recovery() {
-    let mut world = in_format(ACCESS_FORMAT);
-    let generation = next_generation([1], NodeId(1));
-    let records = &mut world.state.records;
-    records.more.insert(Setting::Generation(generation), 1);
-    let before = world.state.generations();
-    assert!(before.contains(&generation));
-    apply(&mut world, private(VERSION, 1));
-    assert_eq!(world.state.generations(), before);
+    assert!(!is_private(&world.state));
 }
 
 #[test]
@@ -232,7 +223,7 @@ fn a_snapshot_of_format_6_is_raised_and_then_keeps_the_new_records() {
     restored.check().unwrap();
     assert_eq!(restored.digest(), world.state.digest());
     assert_eq!(rules_of(&restored), (subjects("a*"), keys));
-    assert!(restored.private(VERSION));
+    assert!(is_private(&restored));
     assert_eq!(restored.incarnation(), Some(FIRST));
 }
 

@@ -154,7 +154,13 @@ fn audit_entries_have_an_origin_once_the_format_supports_it() {
         (origin.unix_ms, &origin.action)
     );
     assert_eq!(known.subject.len(), 256);
-    let times = |number| world.state.key_times(KeyId(Uuid::from_u128(number)));
+    let times = |number| {
+        world
+            .state
+            .key(KeyId(Uuid::from_u128(number)))
+            .map(|key| key.times)
+            .unwrap_or_default()
+    };
     assert_eq!(times(32).created, 1_800_000_000);
     assert_eq!(times(33), KeyTimes::default());
 }
@@ -175,7 +181,7 @@ fn last_use_of_a_key_only_rises_and_is_not_audited() {
         let times = KeyTimes { created, used };
         let command = Command::KeyTimes(vec![(stranger, times), (id, times)]);
         assert_eq!(world.say(command), Reply::Done);
-        let known = world.state.key_times(id);
+        let known = world.state.key(id).map(|key| key.times).unwrap_or_default();
         assert_eq!((known.created, known.used), after);
     }
     assert_eq!(world.audited(), before);

@@ -12,6 +12,7 @@ use crate::catalog::command::{
 use crate::catalog::{Catalog, Records};
 use crate::machine::{Machine, flipped, reborn};
 use crate::maps::{ByOwner, SortedMap};
+use crate::record::{Record, Whole};
 use imbl::OrdMap;
 use pontoon_proto::format::FORMAT;
 use std::sync::Arc;
@@ -113,6 +114,26 @@ macro_rules! planted_all {
     )*};
 }
 
+/// Plants every wrong bit of these records and their optional fields.
+fn planted_fields<K: Ord + Clone, T: Record + PartialEq + std::fmt::Debug>(
+    state: &Catalog,
+    all: OrdMap<K, Arc<T>>,
+    place: fn(&mut Records) -> &mut OrdMap<K, Arc<T>>,
+    is_covered: fn(&K, &T) -> bool,
+) {
+    for (id, record) in all {
+        let wrong = flipped(&Whole(T::clone(&record)))
+            .into_iter()
+            .map(|one| one.0);
+        let hash = state.digest();
+        for one in wrong.filter(|one| *one != *record && is_covered(&id, one)) {
+            let mut other = state.clone();
+            place(&mut other.records).insert(id.clone(), Arc::new(one.clone()));
+            assert_ne!(other.digest(), hash, "{one:?}");
+        }
+    }
+}
+
 #[test]
 fn a_bit_in_any_record_changes_the_state_hash() {
     let state = varied();
@@ -126,52 +147,52 @@ fn a_bit_in_any_record_changes_the_state_hash() {
         nodes,
         settings,
         audit,
-        limits,
+        tenant_limits,
+        suspended,
+        user_limits,
         weights,
-        region_policies,
         shares,
-        more,
-        stateless,
-        dated,
-        key_times,
-        parties,
-        trust_rules,
-        incarnation,
-        routing,
-        token_secret,
+        aliases,
+        name_regions: _,
         function_epochs,
         models,
-        allowed,
+        parties,
+        dated,
+        generations: _,
+        skipped: _,
+        incarnation,
+        token_secret,
         acme,
-        managing,
-        user_limits,
-        user_headers,
     } = state.records.clone();
-    planted_all!(&state, tenants, keys, functions, versions, regions, nodes);
+    planted_all!(&state, tenants, functions, regions, nodes);
+    planted_fields(&state, keys, |records| &mut records.keys, |_, _| true);
+    planted_fields(
+        &state,
+        versions,
+        |records| &mut records.versions,
+        |_, one| one.models.is_none(),
+    );
+    // A trust's party is stored only as its key.
+    planted_fields(
+        &state,
+        parties,
+        |records| &mut records.parties,
+        |party, one| one.party == *party,
+    );
     for (place, record) in audit.iter().enumerate() {
         planted(&state, "audit", flipped(&**record), |other, one| {
             Arc::make_mut(&mut other.audit)[place] = Arc::new(one);
         });
     }
-    for (of, limit) in limits {
+    for (of, limit) in tenant_limits {
         planted(&state, "limits", flipped(&limit), |other, one| {
-            other.limits.insert(of, one);
+            other.tenant_limits.insert(of, one);
         });
     }
     for (of, weights) in weights {
         planted(&state, "weights", flipped(&weights), |other, one| {
             other.weights.insert(of, one);
         });
-    }
-    for (of, region_policy) in region_policies {
-        planted(
-            &state,
-            "region_policies",
-            flipped(&region_policy),
-            |other, one| {
-                other.region_policies.insert(of, one);
-            },
-        );
     }
     for (function, (), guest) in shares.iter() {
         let wrong = flipped(&(function, guest));
@@ -180,42 +201,9 @@ fn a_bit_in_any_record_changes_the_state_hash() {
             other.shares.insert(one.0, (), one.1);
         });
     }
-    for party in managing {
-        planted(&state, "managing", flipped(&party), |other, one| {
-            other.managing.remove(&party);
-            other.managing.insert(one);
-        });
-    }
-    for (setting, value) in more {
-        planted(&state, "more", flipped(&value), |other, one| {
-            other.more.insert(setting, one);
-        });
-    }
-    for (version, affinity) in stateless {
-        planted(&state, "stateless", flipped(&affinity), |other, one| {
-            other.stateless.insert(version, one);
-        });
-    }
     for (place, record) in dated.iter().enumerate() {
         planted(&state, "dated", flipped(&**record), |other, one| {
             Arc::make_mut(&mut other.dated)[place] = Arc::new(one);
-        });
-    }
-    for (key, times) in key_times {
-        planted(&state, "key_times", flipped(&times), |other, one| {
-            other.key_times.insert(key, one);
-        });
-    }
-    for (party, tenant) in parties {
-        let wrong = flipped(&(party.clone(), tenant));
-        planted(&state, "parties", wrong, |other, one| {
-            other.parties.remove(&party);
-            other.parties.insert(one.0, one.1);
-        });
-    }
-    for (party, rules) in trust_rules {
-        planted(&state, "trust rules", flipped(&*rules), |other, one| {
-            other.trust_rules.insert(party.clone(), Arc::new(one));
         });
     }
     planted(
@@ -224,10 +212,10 @@ fn a_bit_in_any_record_changes_the_state_hash() {
         flipped(&incarnation),
         |other, one| other.incarnation = one,
     );
-    assert!(!routing.aliases.is_empty());
-    for (function, aliases) in routing.aliases {
+    assert!(!aliases.is_empty());
+    for (function, aliases) in aliases {
         planted(&state, "aliases", flipped(&aliases), |other, one| {
-            other.routing.aliases.insert(function, one);
+            other.aliases.insert(function, one);
         });
     }
     planted(
@@ -246,13 +234,7 @@ fn a_bit_in_any_record_changes_the_state_hash() {
         },
     );
     let version = *state.records.versions.keys().next().unwrap();
-    let key = *state.records.keys.keys().next().unwrap();
-    assert!(
-        models.is_empty()
-            && allowed.is_empty()
-            && user_limits.is_empty()
-            && user_headers.is_empty()
-    );
+    assert!(models.is_empty() && user_limits.is_empty());
     let tenant = *state.records.tenants.keys().next().unwrap();
     planted(&state, "user_limits", (1..10).collect(), |other, rate| {
         let limit = crate::catalog::command::UserLimit {
@@ -263,8 +245,14 @@ fn a_bit_in_any_record_changes_the_state_hash() {
             .user_limits
             .insert(tenant, imbl::OrdMap::unit(String::new(), limit));
     });
-    planted(&state, "user_headers", vec!["x-user"; 9], |other, one| {
-        other.user_headers.insert(key, one.into());
+    planted(&state, "suspended", flipped(&tenant), |other, one| {
+        other.suspended = suspended.update(one);
+    });
+    planted(&state, "recoveries", (1..10).collect(), |other, number| {
+        other.generations.insert(number);
+        other
+            .skipped
+            .insert(crate::catalog::command::Skipped::Nodes, number);
     });
     planted(&state, "models", vec![Arc::default(); 9], |other, one| {
         other.models.insert(version, one);
@@ -272,10 +260,6 @@ fn a_bit_in_any_record_changes_the_state_hash() {
     planted(&state, "acme", (0..9).collect(), |other, unix| {
         other.acme = acme.clone();
         Arc::make_mut(&mut other.acme).orders.push(unix);
-    });
-    let rules: Arc<[String]> = Arc::new(["GET /".to_owned()]);
-    planted(&state, "allowed", vec![rules; 9], |other, one| {
-        other.allowed.insert(key, one);
     });
     planted(&state, "settings", flipped(&settings), |other, one| {
         other.settings = one
@@ -294,14 +278,10 @@ fn removing_a_record_changes_the_state_hash() {
         *map = map.clone().into_iter().skip(1).collect();
     }
     let state = varied();
-    let changes: [fn(&mut Records); 18] = [
-        |records| first(&mut records.trust_rules),
+    let changes: [fn(&mut Records); 13] = [
         |records| records.incarnation = None,
         |records| drop(Arc::make_mut(&mut records.dated).pop_front()),
-        |records| first(&mut records.key_times),
         |records| first(&mut records.parties),
-        |records| first_small(&mut records.more),
-        |records| first(&mut records.stateless),
         |records| first(&mut records.tenants),
         |records| first(&mut records.keys),
         |records| first(&mut records.functions),
@@ -309,9 +289,8 @@ fn removing_a_record_changes_the_state_hash() {
         |records| first_small(&mut records.regions),
         |records| first_small(&mut records.nodes),
         |records| drop(Arc::make_mut(&mut records.audit).pop_front()),
-        |records| first_small(&mut records.limits),
+        |records| first(&mut records.tenant_limits),
         |records| first(&mut records.weights),
-        |records| first(&mut records.region_policies),
         |records| records.shares = ByOwner::default(),
     ];
     for (number, change) in changes.iter().enumerate() {

@@ -15,3 +15,4 @@ mod settings;
 mod shares;
 mod trust;
 mod variant_order;
+mod whole;

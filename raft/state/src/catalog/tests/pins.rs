@@ -46,13 +46,9 @@ fn node() -> Node {
 
 fn key(number: u128, kind: KeyKind) -> Command {
     Command::CreateKey(Key {
-        id: KeyId(id(number)),
-        hash: [number as u8; 32],
-        kind,
         subject: "somebody".into(),
         expires_unix: Some(1_900_000_000),
-        revoked: false,
-        actor: actor(),
+        ..Key::new(KeyId(id(number)), kind, [number as u8; 32], actor())
     })
 }
 
@@ -102,14 +98,9 @@ fn commands() -> Vec<Command> {
             actor: actor(),
         }),
         Command::CreateVersion(Version {
-            id: VersionId(id(4)),
-            function: FunctionId(id(3)),
             state: VersionState::Inactive,
-            policy: VersionPolicy {
-                pin: Pin::Never,
-                ..VersionPolicy::default()
-            },
-            actor: actor(),
+            pin: Pin::Never,
+            ..Version::new(VersionId(id(4)), FunctionId(id(3)), actor())
         }),
         Command::SetVersionState {
             id: VersionId(id(4)),
@@ -593,13 +584,7 @@ fn state_with_access() -> Catalog {
             value: 1,
             actor: actor(),
         },
-        Command::CreateVersion(Version {
-            id: VersionId(id(40)),
-            function: FunctionId(id(3)),
-            state: VersionState::Active,
-            policy: VersionPolicy::default(),
-            actor: actor(),
-        }),
+        Command::CreateVersion(Version::new(VersionId(id(40)), FunctionId(id(3)), actor())),
         Command::SetSpill {
             version: VersionId(id(40)),
             region_policy: RegionPolicy::Only(vec![RegionId(1)]),
@@ -659,13 +644,7 @@ pub(super) fn state_with_models() -> Catalog {
     let commands = [
         Command::PutNode(Node { format, ..node() }),
         Command::RaiseFormat { format },
-        Command::CreateVersion(Version {
-            id: version,
-            function: FunctionId(id(30)),
-            state: VersionState::Active,
-            policy: VersionPolicy::default(),
-            actor: actor(),
-        }),
+        Command::CreateVersion(Version::new(version, FunctionId(id(30)), actor())),
         Command::SetStateless {
             version,
             affinity: "x-user".into(),
@@ -723,7 +702,7 @@ fn state_with_managing_trust() -> Catalog {
     state.write_format(899, crate::format::SAFE_DEFAULTS_FORMAT);
     let key = state
         .keys()
-        .find(|key| matches!(key.kind, KeyKind::Client { .. }) && !state.one_session(key.id))
+        .find(|key| matches!(key.kind, KeyKind::Client { .. }) && !key.one_session)
         .unwrap()
         .id;
     let users = [
@@ -746,7 +725,7 @@ fn catalog_encoding_matches_the_golden_files() {
         "command",
         Kind::Command,
         Catalog::KIND,
-        &commands(),
+        &[commands(), super::whole::commands()].concat(),
     );
     check_variants(&mut golden, "reply", Kind::Reply, Catalog::KIND, &replies());
     for (name, state) in [
@@ -760,6 +739,7 @@ fn catalog_encoding_matches_the_golden_files() {
         ("state-epoch", state_with_epoch()),
         ("state-models", state_with_models()),
         ("state-managing", state_with_managing_trust()),
+        ("state-whole", super::whole::state(14)),
     ] {
         let mut bytes = Vec::new();
         codec::write_state(&state, &mut bytes).unwrap();

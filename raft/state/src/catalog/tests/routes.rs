@@ -45,7 +45,7 @@ fn world() -> World {
 fn old_world() -> World {
     let mut world = World::with_two_tenants();
     for command in [
-        version(23, 11, VersionPolicy::default()),
+        version(23, 11, super::rules::standard()),
         function(19, 1),
         region(1, "here", &[1]),
         region(2, "there", &[2]),

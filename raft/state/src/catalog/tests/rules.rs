@@ -26,25 +26,32 @@ pub(super) fn function(number: u128, of: u128) -> Command {
     })
 }
 
-pub(super) fn version(number: u128, of: u128, policy: VersionPolicy) -> Command {
+/// The settings of a version whose ids don't matter.
+pub(super) fn standard() -> Version {
+    Version::new(
+        VersionId(Uuid::nil()),
+        FunctionId(Uuid::nil()),
+        "ada".to_owned(),
+    )
+}
+
+pub(super) fn version(number: u128, of: u128, settings: Version) -> Command {
     Command::CreateVersion(Version {
         id: VersionId(Uuid::from_u128(number)),
         function: FunctionId(Uuid::from_u128(of)),
-        state: VersionState::Active,
-        policy,
-        actor: "ada".to_owned(),
+        ..settings
     })
 }
 
 pub(super) fn key(number: u128, hash: u8, kind: KeyKind) -> Command {
     Command::CreateKey(Key {
-        id: KeyId(Uuid::from_u128(number)),
-        hash: [hash; 32],
-        kind,
         subject: "someone".to_owned(),
-        expires_unix: None,
-        revoked: false,
-        actor: "ada".to_owned(),
+        ..Key::new(
+            KeyId(Uuid::from_u128(number)),
+            kind,
+            [hash; 32],
+            "ada".to_owned(),
+        )
     })
 }
 
@@ -120,7 +127,7 @@ impl World {
             assert_eq!(world.say(tenant(of, &format!("tenant-{of}"))), Reply::Done);
             assert_eq!(world.say(function(10 + of, of)), Reply::Done);
             assert_eq!(
-                world.say(version(20 + of, 10 + of, VersionPolicy::default())),
+                world.say(version(20 + of, 10 + of, standard())),
                 Reply::Done
             );
         }
@@ -175,18 +182,15 @@ fn creates_are_idempotent_and_different_content_conflicts() {
     let before = world.audited();
     assert_eq!(world.say(tenant(1, "tenant-1")), Reply::Done);
     assert_eq!(world.say(function(11, 1)), Reply::Done);
-    assert_eq!(
-        world.say(version(21, 11, VersionPolicy::default())),
-        Reply::Done
-    );
+    assert_eq!(world.say(version(21, 11, standard())), Reply::Done);
     assert_eq!(world.say(key(31, 1, client(1, &[]))), Reply::Done);
     assert_eq!(world.say(key(31, 1, client(1, &[]))), Reply::Done);
     assert_eq!(world.audited(), before + 1);
     assert!(conflict(world.say(tenant(1, "other"))));
     assert!(conflict(world.say(function(11, 2))));
-    let policy = VersionPolicy {
+    let policy = Version {
         slots: 2,
-        ..VersionPolicy::default()
+        ..standard()
     };
     assert!(conflict(world.say(version(21, 11, policy))));
     assert!(conflict(world.say(key(31, 1, client(2, &[])))));
@@ -223,10 +227,7 @@ fn a_retried_create_succeeds_after_revocation_or_deactivation() {
         actor: String::new(),
     };
     assert_eq!(world.say(off), Reply::Done);
-    assert_eq!(
-        world.say(version(21, 11, VersionPolicy::default())),
-        Reply::Done
-    );
+    assert_eq!(world.say(version(21, 11, standard())), Reply::Done);
     assert_eq!(
         world.state.version(id).unwrap().state,
         VersionState::Inactive
@@ -250,11 +251,7 @@ fn names_and_hashes_are_unique() {
 fn references_must_exist_and_belong_to_the_same_tenant() {
     let mut world = World::with_two_tenants();
     assert!(missing(world.say(function(19, 9))));
-    assert!(missing(world.say(version(
-        29,
-        19,
-        VersionPolicy::default()
-    ))));
+    assert!(missing(world.say(version(29, 19, standard()))));
     assert!(missing(world.say(key(31, 1, client(9, &[])))));
     assert!(missing(world.say(key(31, 1, client(1, &[11, 12])))));
     assert!(missing(world.say(key(31, 1, worker(1, 22)))));
@@ -279,29 +276,28 @@ fn values_out_of_range_are_rejected() {
         assert!(invalid(world.say(tenant(3, name))), "{name:?}");
     }
     assert_eq!(world.say(tenant(3, &"x".repeat(128))), Reply::Done);
-    let standard = VersionPolicy::default;
     for policy in [
-        VersionPolicy {
+        Version {
             slots: 0,
             ..standard()
         },
-        VersionPolicy {
+        Version {
             slots: 16_385,
             ..standard()
         },
-        VersionPolicy {
+        Version {
             window_ms: 300_001,
             ..standard()
         },
-        VersionPolicy {
+        Version {
             wait_ms: u64::MAX,
             ..standard()
         },
-        VersionPolicy {
+        Version {
             window_max_ms: u64::MAX,
             ..standard()
         },
-        VersionPolicy {
+        Version {
             idle_ms: 0,
             ..standard()
         },
@@ -363,7 +359,7 @@ fn an_older_boot_of_a_node_never_overwrites_a_newer_one() {
 #[test]
 fn lookups_find_what_was_created_and_keep_tenants_apart() {
     let mut world = World::with_two_tenants();
-    world.say(version(23, 11, VersionPolicy::default()));
+    world.say(version(23, 11, standard()));
     let versions_of = |number| -> Vec<u128> {
         let of = FunctionId(Uuid::from_u128(number));
         world
@@ -417,9 +413,9 @@ fn any_command() -> impl Strategy<Value = Command> {
             version(
                 id,
                 of,
-                VersionPolicy {
+                Version {
                     slots,
-                    ..VersionPolicy::default()
+                    ..standard()
                 },
             )
         }),

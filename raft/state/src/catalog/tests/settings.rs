@@ -29,7 +29,7 @@ fn an_upgrade_sets_the_legacy_protect_time_only_on_existing_versions() {
     raise(&mut world, SETTINGS_FORMAT);
     assert_eq!(world.state.protect(VERSION), Duration::from_secs(5));
     assert_eq!(
-        world.say(version(23, 11, VersionPolicy::default())),
+        world.say(version(23, 11, super::rules::standard())),
         Reply::Done
     );
     let new = VersionId(Uuid::from_u128(23));
@@ -53,13 +53,13 @@ fn a_batch_is_applied_atomically() {
     let create = |policy| version(23, 11, policy);
     let unknown = VersionId(Uuid::from_u128(99));
     for wrong in [
-        vec![create(VersionPolicy::default()), protect(unknown, 1)],
-        vec![create(VersionPolicy::default()), protect(new, u64::MAX)],
+        vec![create(super::rules::standard()), protect(unknown, 1)],
+        vec![create(super::rules::standard()), protect(new, u64::MAX)],
     ] {
         assert_ne!(world.say(Command::All(wrong)), Reply::Done);
         assert!(world.state.version(new).is_none());
     }
-    let both = vec![create(VersionPolicy::default()), protect(new, 1_500)];
+    let both = vec![create(super::rules::standard()), protect(new, 1_500)];
     // The second round is a retry after a lost reply.
     for _ in 0..2 {
         assert_eq!(world.say(Command::All(both.clone())), Reply::Done);
@@ -72,7 +72,7 @@ fn a_version_is_made_stateless_at_creation() {
     let mut world = World::with_two_tenants();
     let new = VersionId(Uuid::from_u128(23));
     let both = || {
-        let create = version(23, 11, VersionPolicy::default());
+        let create = version(23, 11, super::rules::standard());
         let stateless = Command::SetStateless {
             version: new,
             affinity: "x-user".to_owned(),
@@ -85,5 +85,8 @@ fn a_version_is_made_stateless_at_creation() {
     raise(&mut world, SETTINGS_FORMAT);
     assert_eq!(world.say(both()), Reply::Done);
     assert!(world.state.stateless(new) && !world.state.stateless(VERSION));
-    assert_eq!(world.state.affinity(new), Some("x-user"));
+    assert_eq!(
+        world.state.version(new).unwrap().affinity.as_deref(),
+        Some("x-user")
+    );
 }

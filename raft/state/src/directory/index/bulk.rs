@@ -7,61 +7,27 @@
 use super::{CallerId, Dependent, Due, Indexes, Keys, QueuePosition, Slots, dependents};
 use crate::directory::Directory;
 use crate::directory::command::Recycling;
-use crate::directory::image::Image;
 use crate::directory::session::Session;
+use crate::machine::Clock;
 use crate::maps::{SortedMap, dense};
-use pontoon_proto::format::FORMAT;
 use pontoon_proto::id::{NodeBoot, RequestId, WorkerId};
 use uuid::Uuid;
 
-impl From<Image> for Directory {
-    fn from(from: Image) -> Directory {
-        let indexes = Indexes::of(&from);
-        let Image {
-            region,
-            clock,
-            bindings,
-            arrivals,
-            sessions,
-            workers,
-            ended_boots,
-            tombstones,
-            lost,
-            access,
-        } = from;
-        Directory {
-            region,
-            clock,
-            bindings,
-            arrivals,
-            sessions,
-            workers,
-            ended_boots,
-            tombstones,
-            lost,
-            access,
-            indexes,
-            format: FORMAT,
-            entry: (0, 0),
-        }
-    }
-}
-
 /// The index keys of each session.
-fn keys(image: &Image) -> impl Iterator<Item = (RequestId, Keys)> + '_ {
-    sessions(image).map(|session| (session.id, Keys::of(Some(session))))
+fn keys(state: &Directory) -> impl Iterator<Item = (RequestId, Keys)> + '_ {
+    sessions(state).map(|session| (session.id, Keys::of(Some(session))))
 }
 
-fn sessions(image: &Image) -> impl Iterator<Item = &Session> {
-    image.sessions.values().map(AsRef::as_ref)
+fn sessions(state: &Directory) -> impl Iterator<Item = &Session> {
+    state.sessions.values().map(AsRef::as_ref)
 }
 
 /// An item of a per-worker index: the key and the session.
 type Item<K> = ((WorkerId, K), RequestId);
 
 /// The items of one such index, in order.
-fn sorted<K: Ord>(image: &Image, key: impl Fn(Keys) -> Option<(WorkerId, K)>) -> Vec<Item<K>> {
-    let items = keys(image).filter_map(|(id, keys)| Some((key(keys)?, id)));
+fn sorted<K: Ord>(state: &Directory, key: impl Fn(Keys) -> Option<(WorkerId, K)>) -> Vec<Item<K>> {
+    let items = keys(state).filter_map(|(id, keys)| Some((key(keys)?, id)));
     let mut items: Vec<_> = items.collect();
     items.sort_unstable();
     items
@@ -76,54 +42,56 @@ fn by_worker<K>(items: &[Item<K>]) -> impl Iterator<Item = (WorkerId, &[Item<K>]
 
 impl Indexes {
     /// Builds everything from the records.
-    fn of(image: &Image) -> Indexes {
+    pub(in crate::directory) fn of(state: &Directory) -> Indexes {
         let mut indexes = Indexes {
-            blocking: image.access.rankings.blocking.clone(),
+            blocking: state.rankings.blocking.clone(),
             ..Indexes::default()
         };
-        for worker in image.workers.values() {
+        for worker in state.workers.values() {
             indexes.worker_changed(None, Some(worker));
-            if image
-                .access
+            if worker
                 .terms
-                .get(&worker.id)
                 .is_some_and(|terms| terms.recycling == Recycling::On)
             {
                 indexes.recycling_began(worker.id);
             }
         }
-        for session in sessions(image) {
+        for session in sessions(state) {
             if indexes.counts(session) {
                 indexes.tally.add(session.tenant, session.version);
             }
+            indexes.awaited_changed(session.id, Clock(0), session.awaited);
+            indexes.names.extend(
+                session
+                    .name
+                    .as_deref()
+                    .map(|name| (name.clone(), session.id)),
+            );
         }
-        indexes.fill_dependents(image);
-        indexes.fill_slots(image);
-        indexes.fill_yielding(image);
-        indexes.fill_times(image);
-        for worker in image.workers.keys() {
+        indexes.fill_dependents(state);
+        indexes.fill_slots(state);
+        indexes.fill_yielding(state);
+        indexes.fill_times(state);
+        for worker in state.workers.keys() {
             indexes.reindex_worker(*worker);
         }
-        indexes.fill_queues(image);
-        for (&node, &life) in image.ended_boots.iter() {
+        indexes.fill_queues(state);
+        for (&node, &life) in state.ended_boots.iter() {
             indexes.ended_boots_changed(node, life);
         }
-        for (&id, &until) in &image.access.awaited {
-            indexes.moved(Due::Awaited(id), None, Some(until));
-        }
-        for (&(_, id), restart) in &image.access.restarts {
+        for (&(_, id), restart) in &state.restarts {
             indexes.moved(Due::Restart(id), None, Some(restart.due));
         }
-        for (&id, &until) in &image.lost {
+        for (&id, &until) in &state.lost {
             indexes.moved(Due::Lost(id), None, Some(until));
         }
         indexes
     }
 
     /// Adds the dependents of sessions. Those of workers are already indexed.
-    fn fill_dependents(&mut self, image: &Image) {
+    fn fill_dependents(&mut self, state: &Directory) {
         let mut by_boot: SortedMap<NodeBoot, (Vec<Uuid>, Vec<Uuid>)> = SortedMap::default();
-        for (at, dependent) in sessions(image).flat_map(|session| dependents(Some(session))) {
+        for (at, dependent) in sessions(state).flat_map(|session| dependents(Some(session))) {
             let (waiting, inside) = by_boot.get_or_insert_with(at, Default::default);
             match dependent {
                 Dependent::Attached(_) => {}
@@ -136,8 +104,8 @@ impl Indexes {
         }
     }
 
-    fn fill_slots(&mut self, image: &Image) {
-        let taken = sorted(image, |keys| keys.slot);
+    fn fill_slots(&mut self, state: &Directory) {
+        let taken = sorted(state, |keys| keys.slot);
         for (worker, of_worker) in by_worker(&taken) {
             let Some(load) = self.loads.get_mut(&worker) else {
                 continue;
@@ -153,8 +121,8 @@ impl Indexes {
         self.slots = Slots::of(taken.into_iter());
     }
 
-    fn fill_yielding(&mut self, image: &Image) {
-        let yielding = sorted(image, |keys| keys.yields);
+    fn fill_yielding(&mut self, state: &Directory) {
+        let yielding = sorted(state, |keys| keys.yields);
         for (worker, of_worker) in by_worker(&yielding) {
             let Some(load) = self.loads.get_mut(&worker) else {
                 continue;
@@ -166,22 +134,22 @@ impl Indexes {
         }
     }
 
-    fn fill_times(&mut self, image: &Image) {
-        let left = sessions(image)
+    fn fill_times(&mut self, state: &Directory) {
+        let left = sessions(state)
             .filter(|session| session.is_takeable() && !self.has_dormant_worker(session));
         let left = left.filter_map(|session| {
             let caller = CallerId::new(session.version, session.tenant);
             Some((caller, session.precedence()?, session.id))
         });
         self.left_by = dense::set(left.collect());
-        let ends = keys(image).filter_map(|(id, keys)| Some((keys.due?, id)));
+        let ends = keys(state).filter_map(|(id, keys)| Some((keys.due?, id)));
         self.ends = dense::set(ends.collect());
-        let tombstones = image.tombstones.iter().map(|(&id, tomb)| (tomb.until, id));
+        let tombstones = state.tombstones.iter().map(|(&id, tomb)| (tomb.until, id));
         self.tombstones = dense::set(tombstones.collect());
     }
 
-    fn fill_queues(&mut self, image: &Image) {
-        let queued = keys(image).filter_map(|(id, keys)| Some((keys.queue?, id)));
+    fn fill_queues(&mut self, state: &Directory) {
+        let queued = keys(state).filter_map(|(id, keys)| Some((keys.queue?, id)));
         let mut queued: Vec<(QueuePosition, RequestId)> = queued.collect();
         queued.sort_unstable_by_key(|(place, _)| place.key());
         let mut versions = Vec::new();

@@ -115,7 +115,7 @@ fn owners_and_keys_are_dropped_with_their_sessions_and_workers() {
     world.dead(1);
     world.pass(60_000);
     assert_eq!(world.place(3), "ended TimedOut");
-    assert!(world.state.access.owners.is_empty() && world.state.access.keys.is_empty());
+    assert!(world.state.sessions.is_empty() && world.state.worker_keys().next().is_none());
 }
 
 #[test]

@@ -5,6 +5,7 @@ use crate::directory::Directory;
 use crate::directory::command::Owner;
 use crate::directory::command::{DrainReason, EndReason, Reply};
 use crate::machine::{Machine, flipped, reborn};
+use crate::record::Whole;
 use pontoon_proto::id::KeyId;
 use std::sync::Arc;
 
@@ -43,16 +44,10 @@ fn varied() -> Directory {
     ];
     assert_eq!(places, expected);
     let mut state = world.state;
-    let session = state.sessions.keys().next();
-    let worker = state.workers.keys().next();
-    state
-        .access
-        .owners
-        .insert(*session.unwrap(), Owner([7; 16]));
-    state
-        .access
-        .keys
-        .insert(*worker.unwrap(), KeyId::from_random([8; 16]));
+    Arc::make_mut(state.sessions.get_mut(&session(1)).unwrap()).owner = Some(Owner([7; 16]));
+    state.edit_worker(worker(1), |worker| {
+        worker.key = Some(KeyId::from_random([8; 16]))
+    });
     state
 }
 
@@ -81,18 +76,24 @@ fn a_bit_in_any_record_changes_the_state_hash() {
         ended_boots,
         tombstones,
         lost,
-        access,
+        retired_names: _,
+        claims: _,
+        users: _,
+        rankings: _,
+        restarts: _,
         indexes: _,
         format: _,
         entry: _,
     } = state.clone();
     for (id, record) in sessions {
-        planted(&state, "session", flipped(&*record), |other, one| {
+        let wrong = flipped(&Whole(Arc::unwrap_or_clone(record)));
+        planted(&state, "session", wrong, |other, Whole(one)| {
             other.sessions.insert(id, Arc::new(one));
         });
     }
     for (id, record) in workers {
-        planted(&state, "worker", flipped(&*record), |other, one| {
+        let wrong = flipped(&Whole(Arc::unwrap_or_clone(record)));
+        planted(&state, "worker", wrong, |other, Whole(one)| {
             other.workers.insert(id, Arc::new(one));
         });
     }
@@ -112,8 +113,8 @@ fn a_bit_in_any_record_changes_the_state_hash() {
             other.lost.insert(id, one);
         });
     }
-    planted(&state, "access", flipped(&access), |other, one| {
-        other.access = one
+    planted(&state, "retired names", (0..9).collect(), |other, epoch| {
+        other.retired_names.insert(super::names::FUNCTION, epoch);
     });
     // Region numbers have 12 bits, and the stored form uses the top two bits as flags.
     let mut regions = flipped(&region);

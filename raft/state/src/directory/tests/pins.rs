@@ -5,6 +5,8 @@ use super::claims::{claim_for, claimed, release};
 use super::ranking::{blocked, open_ranked, ranking};
 use super::script::{Ask, World, at, session, version, worker};
 use crate::codec::{self, Role};
+use crate::directory::Attach;
+use crate::directory::command::RankedOpen;
 use crate::directory::command::Wrapper;
 use crate::directory::command::*;
 use crate::directory::released;
@@ -211,6 +213,7 @@ fn commands() -> Vec<Command> {
             options: OpenOptions::default(),
             ranking: ranking(&[], &[2]),
             trial: None,
+            keeps_named: false,
         })),
         Command::SetServer {
             worker: super::script::worker(1),
@@ -227,7 +230,43 @@ fn commands() -> Vec<Command> {
             worker: super::script::worker(9),
             per_user: 2,
         },
+        whole_attach().into_command(true),
+        RankedOpen {
+            keeps_named: true,
+            ..RankedOpen::of((
+                plain_open(),
+                OpenOptions::default(),
+                ranking(&[1], &[]),
+                None,
+            ))
+        }
+        .into_command(true),
     ]
+}
+
+/// An attach with every field of format 13.
+fn whole_attach() -> Attach {
+    Attach {
+        is_key_invalid: true,
+        is_unhealthy: true,
+        host: Some(Default::default()),
+        exclusive: true,
+        spare_after_ms: Some(2_000),
+        terms: Some(Default::default()),
+        per_user: Some(2),
+        ..Attach::unwrap(admit(8, 2, OLD, true)).unwrap()
+    }
+}
+
+#[test]
+fn both_forms_of_an_attach_have_all_its_fields() {
+    for is_flat in [false, true] {
+        let logged = codec::encode(&whole_attach().into_command(is_flat)).unwrap();
+        assert_eq!(
+            Attach::unwrap(codec::decode(&logged).unwrap()),
+            Some(whole_attach())
+        );
+    }
 }
 
 fn replies() -> Vec<Reply> {

@@ -29,6 +29,7 @@ pub(super) fn open_ranked(
         unreachable!()
     };
     Command::OpenRanked(Box::new(RankedOpen {
+        keeps_named: false,
         open,
         options: OpenOptions::default(),
         ranking,
