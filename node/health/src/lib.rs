@@ -7,6 +7,7 @@
 mod activity;
 mod budget;
 mod call_counts;
+mod finished;
 pub mod floor;
 mod outcome;
 mod recent_calls;
@@ -17,13 +18,12 @@ mod workers;
 pub use activity::Activity;
 pub use budget::{Allowance, Budget, Budgets};
 pub use call_counts::{CallCounts, Counted, CountedCall, slots_ceded, user_key};
+pub use finished::{Finished, Interruption};
 pub use outcome::{CallFailure, End, Ending, Facts, GRPC_SERVER_ERRORS, Outcome};
 pub use recent_calls::{
-    LISTED_MAX as RECENT_CALLS_LISTED_MAX, RecentCall, RecentCalls, call_id, merge_rejections,
+    LISTED_MAX as RECENT_CALLS_LISTED_MAX, RecentCalls, call_id, merge_rejections,
 };
-pub use traffic::{
-    Failure, Failures, Finished, MINUTES as TRAFFIC_MINUTES, Suspect, Traffic, function_labels,
-};
+pub use traffic::{Failures, MINUTES as TRAFFIC_MINUTES, Suspect, Traffic, function_labels};
 pub use usage::{
     DAY, DAYS_KEPT as USAGE_DAYS_KEPT, DailyUsage, Group as UsageGroup, OTHER as USAGE_OTHER,
     ROWS_MAX as USAGE_ROWS_MAX, Table as UsageTable, Totals as UsageTotals,

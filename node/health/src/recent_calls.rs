@@ -3,8 +3,8 @@
 //! Each kind of result has a ring of its own, and so has each order of magnitude of the successes' duration. A call therefore displaces
 //! only similar ones. Rejections are also merged by user and reason.
 
+use crate::finished::Finished;
 use crate::outcome::Outcome;
-use crate::workers::Model;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_net::clock;
@@ -40,43 +40,6 @@ const RINGS: [(&[CallResult], Duration); 7] = {
         (OTHER, Duration::MAX),
     ]
 };
-
-/// A call that has ended.
-#[derive(Clone, Debug, Default)]
-pub struct RecentCall {
-    /// Its own id, or else that of its session.
-    pub id: Option<RequestId>,
-    /// The session that it was in, or has asked for.
-    pub session: Option<RequestId>,
-    /// The id of its trace.
-    pub trace: Option<[u8; 16]>,
-    /// `None` if the credential's holder belongs to no tenant.
-    pub tenant: Option<TenantId>,
-    /// The name of its user; empty if the cluster has never known its credential.
-    pub user: String,
-    /// Its function, if that exists.
-    pub function: Option<FunctionId>,
-    /// Its model, as the client or the response has named it.
-    pub model: Model,
-    /// The name of the worker of its last attempt, and that of its host.
-    pub worker: Option<[Arc<str>; 2]>,
-    /// The kind of its result.
-    pub result: CallResult,
-    /// The status that its client has received; 0 for none.
-    pub status: u16,
-    /// The `grpc-status` of its worker.
-    pub grpc_status: Option<u8>,
-    /// The cause of anything but a success. It has no text of the client.
-    pub reason: Cow<'static, str>,
-    /// The time that it waited for a slot and a tunnel.
-    pub queued: Option<Duration>,
-    /// The time until the first byte of the response's body, or else until its headers.
-    pub first_byte: Option<Duration>,
-    /// The time from its request's headers to its end.
-    pub duration: Duration,
-    /// Its input and output tokens.
-    pub tokens: [u64; 2],
-}
 
 /// The id under which a call with this `x-request-id` is kept: the UUID itself, or else a hash of the text.
 pub fn call_id(text: &[u8]) -> RequestId {
@@ -129,7 +92,7 @@ struct Ring {
 
 #[derive(Clone, Debug)]
 struct Entry {
-    call: RecentCall,
+    call: Finished,
     ended_unix_ms: u64,
     count: u64,
 }
@@ -145,9 +108,9 @@ impl Default for RecentCalls {
 
 impl RecentCalls {
     /// Adds a call that has just ended.
-    pub fn record(&self, call: RecentCall) {
+    pub fn record(&self, call: Finished) {
         let holds = |(results, below): &(&[CallResult], Duration)| {
-            results.contains(&call.result) && call.duration < *below
+            results.contains(&call.result()) && call.duration < *below
         };
         let Some(ring) = RINGS.iter().position(holds) else {
             return;
@@ -158,8 +121,8 @@ impl RecentCalls {
             count: 1,
         };
         let mut state = self.state.lock();
-        if entry.call.result == CallResult::Rejected {
-            if entry.call.user.is_empty() {
+        if entry.call.result() == CallResult::Rejected {
+            if entry.call.user_name.is_empty() {
                 state.unidentified += 1;
                 return;
             }
@@ -181,7 +144,7 @@ impl RecentCalls {
         let wants = |result: &CallResult| {
             request.results.is_empty() || request.results.contains(&i32::from(*result))
         };
-        let matches = |entry: &&Entry| wants(&entry.call.result) && entry.call.matches(request);
+        let matches = |entry: &&Entry| wants(&entry.call.result()) && entry.call.matches(request);
         // A merged row has the id, the function and the duration of only its last call.
         let is_merged = request.id.is_empty() && request.function.is_empty() && slower.is_zero();
         let state = self.state.lock();
@@ -237,7 +200,7 @@ pub fn merge_rejections<T>(all: &mut Vec<T>, call: impl Fn(&mut T) -> &mut pb::R
 impl State {
     fn merge(&mut self, entry: &Entry) {
         let call = &entry.call;
-        let key = (call.tenant, call.user.clone(), call.reason.clone());
+        let key = (call.tenant, call.user_name.clone(), call.reason.clone());
         let before = self.merged.get(&key).map_or(0, |known| known.count);
         let count = before + 1;
         self.merged.insert(
@@ -256,16 +219,19 @@ impl State {
     }
 }
 
-impl RecentCall {
+impl Finished {
     fn matches(&self, request: &pb::CallsRequest) -> bool {
         let is = |wanted: &Bytes, own: Option<[u8; 16]>| {
             wanted.is_empty() || own.is_some_and(|own| own[..] == wanted[..])
         };
         let [id, session] = [self.id, self.session].map(|id| id.map(RequestId::to_bytes));
-        (request.user.is_empty() || request.user == self.user)
+        (request.user.is_empty() || request.user == self.user_name)
             && self.duration >= Duration::from_micros(request.slower_us)
             && is(&request.tenant, self.tenant.map(TenantId::to_bytes))
-            && is(&request.function, self.function.map(FunctionId::to_bytes))
+            && is(
+                &request.function,
+                self.asked_function.map(FunctionId::to_bytes),
+            )
             && [id, session, self.trace]
                 .into_iter()
                 .any(|own| is(&request.id, own))
@@ -277,26 +243,26 @@ impl Entry {
         let call = &self.call;
         let bytes = |id: Option<[u8; 16]>| id.map_or_else(Bytes::new, Bytes::from_owner);
         let micros = |time: Duration| time.as_micros() as u64;
-        let [worker, host] = call.worker.clone().unwrap_or_default();
+        let [worker, host] = call.worker_names.clone().unwrap_or_default();
         pb::RecentCall {
             ended_unix_ms: self.ended_unix_ms,
             count: self.count,
             id: bytes(call.id.map(RequestId::to_bytes)),
             tenant: bytes(call.tenant.map(TenantId::to_bytes)),
-            user: call.user.clone(),
-            function: bytes(call.function.map(FunctionId::to_bytes)),
-            model: call.model.as_deref().unwrap_or_default().to_owned(),
+            user: call.user_name.clone(),
+            function: bytes(call.asked_function.map(FunctionId::to_bytes)),
+            model: call.asked_model.as_deref().unwrap_or_default().to_owned(),
             worker: worker.to_string(),
             host: host.to_string(),
-            result: call.result.into(),
+            result: call.result().into(),
             status: call.status.into(),
             grpc_status: call.grpc_status.map(u32::from),
             reason: call.reason.to_string(),
             queued_us: call.queued.map(micros),
-            first_byte_us: call.first_byte.map(micros),
+            first_byte_us: call.first_data.or(call.first_byte).map(micros),
             duration_us: micros(call.duration),
             input_tokens: call.tokens[0],
-            output_tokens: call.tokens[1],
+            output_tokens: call.tokens[2],
         }
     }
 }
@@ -305,12 +271,19 @@ impl Entry {
 mod tests {
     use super::*;
 
-    fn call(user: &str, result: CallResult, millis: u64) -> RecentCall {
-        RecentCall {
-            user: user.to_owned(),
-            result,
+    fn call(user: &str, result: CallResult, millis: u64) -> Finished {
+        let outcome = match result {
+            CallResult::Failed => Outcome::Unavailable,
+            CallResult::Cancelled => Outcome::Cancelled,
+            CallResult::ClientError | CallResult::Rejected => Outcome::ClientError,
+            _ => Outcome::Succeeded,
+        };
+        let fault = crate::Interruption::Fault(pontoon_proto::fault::Fault::NotAuthorized);
+        Finished {
+            user_name: user.to_owned(),
+            interruption: (result == CallResult::Rejected).then_some(fault),
             duration: Duration::from_millis(millis),
-            ..RecentCall::default()
+            ..Finished::new(outcome)
         }
     }
 
@@ -333,7 +306,7 @@ mod tests {
             }
             for number in 0..2 * RING_MAX {
                 let model = Some(number.to_string().into());
-                calls.record(RecentCall {
+                calls.record(Finished {
                     model,
                     ..call("eve", flood, millis)
                 });

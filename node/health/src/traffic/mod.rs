@@ -16,23 +16,22 @@ pub use failures::Failures;
 pub use history::MINUTES;
 pub use render::function_labels;
 
+use crate::finished::Finished;
 use crate::outcome::Outcome;
 use crate::recent_calls::RecentCalls;
 use crate::usage::DailyUsage;
-use crate::workers::{Model, Recovery};
-use attribution::{Attribution, Callers, UserId};
+use crate::workers::Model;
+use attribution::{Attribution, Callers};
 use failures::{Elsewhere, Latest, Reported};
 use history::{Count, History};
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::clock;
 use pontoon_net::metrics::Histogram;
-use pontoon_proto::id::{FunctionId, WorkerId};
+use pontoon_proto::id::FunctionId;
 use pontoon_proto::peer as pb;
 use stalls::CancelledStalls;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::Instant;
 
 /// The maximum number of functions that are counted separately: up to 6 KB of memory each, and 1 KB in each scrape. A function
 /// leaves after an hour without calls.
@@ -46,51 +45,6 @@ const MODELS_MAX: usize = 1_000;
 
 /// The maximum number of functions, and of models, in one message to another node.
 pub(crate) const REPORTED_MAX: usize = 100;
-
-/// A call that has ended.
-pub struct Finished {
-    /// Set once the caller is authorized for it, so that clients can't make up label values.
-    pub function: Option<FunctionId>,
-    /// Its model, if its version knows that.
-    pub model: Model,
-    /// Its result.
-    pub outcome: Outcome,
-    /// Set if it has failed.
-    pub failure: Option<Failure>,
-    /// Its user, if it is authenticated.
-    pub user: Option<UserId>,
-    /// The worker of its last attempt, unless it is a read that has succeeded.
-    pub worker: Option<WorkerId>,
-    /// Its failure may be its client's fault.
-    pub is_doubtful: bool,
-    /// It has succeeded, or its client has left after some of the response. Many clients close a stream after its last event.
-    pub was_served: bool,
-    /// The time of its end.
-    pub ended_at: Instant,
-    /// The time from its request's headers to its end.
-    pub duration: Duration,
-    /// The time until the worker's response headers.
-    pub first_byte: Option<Duration>,
-    /// The time until the first byte of that response's body, if it has one.
-    pub first_data: Option<Duration>,
-    /// The time that it waited for a slot and a tunnel.
-    pub queued: Option<Duration>,
-    /// Input, cached and output tokens, and 1 if an LLM server has reported none.
-    pub tokens: [u64; 4],
-}
-
-/// The details of a call that has failed.
-#[derive(Default)]
-pub struct Failure {
-    /// For operators.
-    pub cause: String,
-    /// The name of its user.
-    pub user: String,
-    /// The worker has returned 500 or a gRPC error, as servers do for a request that they can't handle.
-    pub may_be_of_request: bool,
-    /// Set if it was cancelled after a stall.
-    pub recovery: Option<Recovery>,
-}
 
 impl Finished {
     fn count(&self) -> Count {
@@ -163,11 +117,11 @@ impl Counts {
         if let Some(user) = call.user {
             self.attribution.call(user);
         }
-        if let Some(failure) = &call.failure {
-            self.latest.cause.clone_from(&failure.cause);
-            self.attribute(minute, call, failure);
+        if call.outcome.is_failure() {
+            (*call.reason).clone_into(&mut self.latest.cause);
+            self.attribute(minute, call);
         }
-        if call.was_served {
+        if call.was_served() {
             self.latest.succeed(call.ended_at);
             if let Some((user, worker)) = call.user.zip(call.worker) {
                 let elsewhere = elsewhere.map(|all| &all.attribution);
@@ -180,12 +134,12 @@ impl Counts {
         }
     }
 
-    fn attribute(&mut self, minute: u64, call: &Finished, failure: &Failure) {
+    fn attribute(&mut self, minute: u64, call: &Finished) {
         let now = call.ended_at;
-        match (call.user.zip(call.worker), &failure.recovery) {
+        match (call.user.zip(call.worker), &call.recovery) {
             (_, Some(recovery)) if self.stalls.record(minute, recovery, now) => {}
-            (Some((user, worker)), _) if failure.may_be_of_request => {
-                self.attribution.fail(user, &failure.user, worker, now);
+            (Some((user, worker)), _) if call.may_be_of_request => {
+                self.attribution.fail(user, &call.user_name, worker, now);
             }
             _ => self.attribution.fail_otherwise(now),
         }
@@ -253,7 +207,7 @@ impl Traffic {
         };
         if call.function.is_none() {
             state.early.record(state.minute, call, None);
-        } else if call.was_served {
+        } else if call.was_served() {
             state.early.latest.succeed(call.ended_at);
         }
         let mut tokens = call.tokens;
@@ -316,27 +270,22 @@ impl Traffic {
 mod tests {
     use super::*;
     use pontoon_raft::catalog::Catalog;
+    use std::time::Duration;
 
     pub(super) fn call(function: u128, outcome: Outcome) -> Finished {
         let time = Duration::from_millis(2);
         Finished {
             function: Some(FunctionId(uuid::Uuid::from_u128(function))),
             model: Some("qwen".into()),
-            outcome,
-            failure: outcome.is_failure().then(|| Failure {
-                cause: "no worker".to_owned(),
-                ..Failure::default()
-            }),
-            user: None,
-            worker: None,
-            is_doubtful: false,
-            was_served: outcome == Outcome::Succeeded,
-            ended_at: clock::now(),
+            reason: if outcome.is_failure() {
+                "no worker"
+            } else {
+                ""
+            }
+            .into(),
             duration: time,
             first_byte: Some(time),
-            first_data: None,
-            queued: None,
-            tokens: [0; 4],
+            ..Finished::new(outcome)
         }
     }
 

@@ -29,18 +29,22 @@ pub(super) fn charge(
     ending: &Ending,
     log: &mut AccessLog,
 ) {
-    let Some(budget) = log.budget.take().filter(|_| exchange.is_metered) else {
+    let Some(budget) = log
+        .budget
+        .take()
+        .filter(|_| exchange.attempt.handling.is_metered)
+    else {
         return;
     };
     let facts = exchange.facts();
     let is_error = match ending {
-        _ if facts.error_event.is_some() || exchange.has_error_status => true,
+        _ if facts.error_event.is_some() || exchange.attempt.has_error_status => true,
         Ending::Forwarded(End::Whole(_) | End::Cancelled) => false,
         // The worker's end may only follow the client's.
         _ => !facts.is_client_gone,
     };
     let reported = exchange.report().and_then(|report| report.tokens);
-    if reported.is_none() && exchange.runs_model && !is_error {
+    if reported.is_none() && exchange.attempt.handling.runs_model && !is_error {
         log.estimated_tokens = exchange.estimated_tokens();
     }
     let tokens = reported.map_or(log.estimated_tokens, |tokens| {

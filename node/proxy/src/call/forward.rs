@@ -6,6 +6,7 @@ use super::acquire::wanted::{self, EndCondition};
 use super::authenticate::Identity;
 use super::body::Body;
 use super::connection::Joining;
+use super::exchange::attempt::Handling;
 use super::exchange::responder::Responder;
 use super::exchange::{End, Exchange};
 use super::in_flight::{Claim, Phase};
@@ -487,7 +488,7 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
             prepared.caller.is_stranger() && !prepared.terms.interfaces.is_openai(version);
         let has_server_key = !is_withheld
             && request_head::add_server_key(&mut request, stream.overrides(), replaces);
-        exchange.has_own_key =
+        let has_own_key =
             is_withheld || !has_server_key && request.headers().contains_key(AUTHORIZATION);
         if let Some(header) = prepared.terms.interfaces.session_header(version) {
             envelope::unwrap(request.headers_mut(), header, prepared.located.envelope_key)
@@ -503,7 +504,7 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
         {
             request.headers_mut().insert(SESSION_NAME, name);
         }
-        exchange.web = match stream {
+        let web = match stream {
             WorkerStream::H1(_) => {
                 request_head::over_http1(&mut request);
                 None
@@ -511,8 +512,7 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
             // An HTTP/2 worker is assumed to support gRPC.
             WorkerStream::H2(..) => GrpcWeb::asked(request.headers_mut()),
         };
-        let web_origin = exchange.web.and_then(|_| parts.headers.get(ORIGIN));
-        exchange.web_origin = web_origin.cloned().map(Box::new);
+        let web_origin = web.and_then(|_| parts.headers.get(ORIGIN));
         // For a buffered body, `100 Continue` has been sent already.
         if exchange.attempts == 0 && !prepared.is_buffered && parts.headers.contains_key(EXPECT) {
             exchange.responder.send_continue();
@@ -528,24 +528,31 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
             is_grpc: prepared.request.kind == CallKind::Grpc,
             expects_output: self.call.upgrade().is_none() && !parts.method.is_safe(),
         });
-        exchange.begin_attempt(&stream, watched);
-        exchange.reads_tokens = self.call.parts.method == Method::POST
+        let reads_tokens = self.call.parts.method == Method::POST
             && !prepared.request.unslotted
             && prepared.terms.interfaces.is_openai(version);
-        exchange.reads_model = !prepared.has_model;
-        exchange.is_metered = exchange.reads_tokens
+        let is_metered = reads_tokens
             && prepared
                 .request
                 .budget
                 .as_ref()
                 .is_some_and(|budget| budget.limit.tokens.is_some());
-        if exchange.is_metered {
+        if is_metered {
             // The counts in a compressed response can't be read.
             request.headers_mut().remove(ACCEPT_ENCODING);
         }
-        exchange.runs_model = self.call.route.class() == Some(Class::Run)
-            && prepared.terms.interfaces.is_openai(version);
-        exchange.keeps_errors = matches!(&prepared.located.backend, Backend::Stateless(assignment) if assignment.may_fail_over());
+        let handling = Handling {
+            runs_model: self.call.route.class() == Some(Class::Run)
+                && prepared.terms.interfaces.is_openai(version),
+            has_own_key,
+            keeps_errors: matches!(&prepared.located.backend, Backend::Stateless(assignment) if assignment.may_fail_over()),
+            reads_tokens,
+            reads_model: !prepared.has_model,
+            is_metered,
+            web,
+            web_origin: web_origin.cloned().map(Box::new),
+        };
+        exchange.begin_attempt(&stream, handling, watched);
         let tunnel = stream.count_call(self.progress.log.trace);
         self.progress.log.sent(tunnel, request.headers_mut());
         if let (Some(upgrade), WorkerStream::H1(_)) = (self.call.upgrade(), &stream) {
@@ -567,7 +574,7 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
         let version = prepared.located.version;
         if status != StatusCode::UNAUTHORIZED {
             worker.note_authorized();
-        } else if !exchange.has_own_key && !self.call.route.is_management() {
+        } else if !exchange.attempt.handling.has_own_key && !self.call.route.is_management() {
             worker.note_unauthorized(prepared.terms.interfaces.is_openai(version));
         }
     }
@@ -670,7 +677,9 @@ fn target<H: SessionHandle>(backend: &Backend<H>, exchange: &Exchange) -> Target
             Target::Pool(Failover::Used)
         }
         // `--retry` applies as it was when the attempt began.
-        Backend::Stateless(_) if exchange.keeps_errors => Target::Pool(Failover::Available),
+        Backend::Stateless(_) if exchange.attempt.handling.keeps_errors => {
+            Target::Pool(Failover::Available)
+        }
         Backend::Stateless(_) => Target::Pool(Failover::Off),
         Backend::Session(_) | Backend::Opening(_) => Target::Session,
     }
@@ -686,7 +695,8 @@ fn delivery<H: SessionHandle>(
     match &located.backend {
         _ if is_harmless => Delivery::Harmless,
         Backend::Stateless(assignment) => {
-            let has_responded = exchange.keeps_errors && exchange.has_first_response();
+            let has_responded =
+                exchange.attempt.handling.keeps_errors && exchange.has_first_response();
             if !has_responded && assignment.is_undelivered() {
                 Delivery::Harmless
             } else {

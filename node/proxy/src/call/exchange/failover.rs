@@ -21,13 +21,13 @@ pub(super) struct FirstResponse {
     head: Response<()>,
     body: Bytes,
     trailers: Source,
-    web: Option<GrpcWeb>,
+    web: (Option<GrpcWeb>, Option<Box<http::HeaderValue>>),
 }
 
 impl Exchange {
     /// Whether a response is an error that another worker may not have.
     pub(super) fn is_retried(&self, head: &Response<()>) -> bool {
-        self.keeps_errors
+        self.attempt.handling.keeps_errors
             && self.can_repeat()
             && head.status() != StatusCode::GATEWAY_TIMEOUT
             && matches!(
@@ -56,7 +56,10 @@ impl Exchange {
                     head,
                     body: body.freeze(),
                     trailers,
-                    web: self.web,
+                    web: (
+                        self.attempt.handling.web,
+                        self.attempt.handling.web_origin.clone(),
+                    ),
                 }));
             }
             Ok(Err(_lost)) => {}
@@ -65,7 +68,7 @@ impl Exchange {
         if let Some(up) = self.up.as_mut().filter(|up| !up.is_done()) {
             up.reset(Reason::CANCEL);
         }
-        self.permit = None;
+        self.attempt.permit = None;
         self.maybe_delivered = true;
         End::Failed { again: false }
     }
@@ -77,8 +80,8 @@ impl Exchange {
     /// Sends the response of the first attempt, if there was one.
     pub(crate) async fn send_first_response(&mut self) -> Option<End> {
         let first = self.first.take()?;
-        self.web = first.web;
-        self.permit = None;
+        (self.attempt.handling.web, self.attempt.handling.web_origin) = first.web;
+        self.attempt.permit = None;
         Some(self.answered(first.head, first.body, first.trailers).await)
     }
 }

@@ -1,5 +1,6 @@
 //! Runs an exchange with the node's active process in place of a worker.
 
+use super::attempt::Attempt;
 use super::body::{Sink, Source};
 use super::flow::Flow;
 use super::h2_sink::H2Sink;
@@ -19,7 +20,7 @@ impl Exchange {
         self.can_repeat()
             && self.others.is_none()
             && self.first.is_none()
-            && !self.web.is_some_and(|web| web.text)
+            && !self.attempt.handling.web.is_some_and(|web| web.text)
     }
 
     /// Sends the request, and forwards the response unchanged. Returns whether the client has left before it.
@@ -33,9 +34,10 @@ impl Exchange {
         is_upgrade: bool,
         gate: Gate,
     ) -> Result<bool, Fault> {
-        self.forget_attempts();
+        self.attempts = 1;
+        self.attempt = Attempt::default();
         self.gate = Some(gate);
-        self.head_only = request.method() == http::Method::HEAD;
+        self.attempt.head_only = request.method() == http::Method::HEAD;
         let bodyless = self.is_bodyless() && !is_upgrade;
         let (response, stream) = active
             .send_request(request, bodyless)
@@ -75,18 +77,6 @@ impl Exchange {
             }
         };
         Ok(false)
-    }
-
-    /// Forgets everything about earlier attempts, except the request's replay buffer.
-    fn forget_attempts(&mut self) {
-        self.attempts = 1;
-        self.permit = None;
-        self.tunnel = None;
-        self.watch = None;
-
-        self.web = None;
-        self.reads_tokens = false;
-        self.is_metered = false;
     }
 
     async fn switch_to(&mut self, head: Response<()>, from_active: Source, to_active: Sink) -> End {

@@ -12,6 +12,7 @@
 //!
 //! [`rest`] delivers the bytes that have arrived before a failure.
 
+pub(crate) mod attempt;
 mod batch;
 pub(crate) mod body;
 mod failover;
@@ -35,6 +36,7 @@ pub(super) use pontoon_health::End;
 use super::gates::Gate;
 use super::rewrite::grpc_web::GrpcWeb;
 use super::rewrite::{cors, headers};
+use attempt::Attempt;
 use body::{Sink, Source};
 use bytes::{Bytes, BytesMut};
 use failover::FirstResponse;
@@ -47,14 +49,14 @@ use h2_sink::H2Sink;
 use http::header::{CONTENT_LENGTH, HeaderValue, TRANSFER_ENCODING};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use pending_response::PendingResponse;
-use pontoon_health::{Watch, WorkerHealth};
+use pontoon_health::WorkerHealth;
 use pontoon_llm::{Estimator, TokenReader};
 use pontoon_net::grpc::Messages;
 use pontoon_net::io::pipe;
 use pontoon_net::io::streams::{Share, Streams};
 use pontoon_peer::relay::AttemptId;
 use pontoon_proto::fault::Fault;
-use pontoon_tunnel::{Credit, StreamPermit, TunnelState, WorkerStream};
+use pontoon_tunnel::{Credit, WorkerStream};
 use responder::Responder;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -88,53 +90,23 @@ pub(super) struct Exchange {
     pub(super) first_data_at: Option<Instant>,
     /// The number of attempts that have begun.
     pub(super) attempts: u32,
-    /// The exchange's stream in its tunnel.
-    permit: Option<StreamPermit>,
-    /// The tunnel of the last attempt.
-    tunnel: Option<Arc<TunnelState>>,
-    watch: Option<Watch>,
-    /// The last attempt has stalled, and has ended without output.
-    has_stalled: bool,
-    /// The request runs a model on a version with `--api openai`.
-    pub(super) runs_model: bool,
-    /// The last attempt has the client's own credential for the server.
-    pub(super) has_own_key: bool,
-    /// An error response fails this attempt, and is kept in case no other worker does better.
-    pub(super) keeps_errors: bool,
+    /// The last one.
+    pub(super) attempt: Attempt,
     first: Option<Box<FirstResponse>>,
     /// The response ends once these workers are done too.
     pub(super) others: Option<joined::Others>,
-    /// The response's token counts are read.
-    pub(super) reads_tokens: bool,
-    /// Its model is read too, because the request's is unknown.
-    pub(super) reads_model: bool,
-    /// The tokens count against a budget, so they are estimated too.
-    pub(super) is_metered: bool,
-    /// The response has a status other than 2xx.
-    pub(super) has_error_status: bool,
     /// The request's share of its connection's window, until `up` takes it.
     pub(super) share: Share,
     /// Set for a call in a session. While it is closed, the request is read but not forwarded.
     pub(super) gate: Option<Gate>,
-    /// The method is HEAD, so the response has no body regardless of its headers.
-    head_only: bool,
     /// The client disconnected without resetting the stream.
     has_client_disconnected: bool,
-    /// The request may be retried although its connection broke: its method is idempotent, and the connection was reused, so
-    /// the worker may have closed it concurrently.
-    repeats: bool,
-    /// Set if the call is translated from gRPC-Web to gRPC.
-    pub(super) web: Option<GrpcWeb>,
-    /// The origin of the page that made such a call.
-    pub(super) web_origin: Option<Box<HeaderValue>>,
     /// An operator has ended the call.
     is_aborted: bool,
     /// An attempt has failed after it may have reached the worker.
     maybe_delivered: bool,
     /// A worker has reset an attempt with `REFUSED_STREAM`.
     was_refused: bool,
-    /// The worker has failed, and the response is reset after its last bytes.
-    pending_reset: Option<Reason>,
 }
 
 /// The outcome of waiting for the response headers.
@@ -161,30 +133,15 @@ impl Exchange {
             down: None,
             first_data_at: None,
             attempts: 0,
-            permit: None,
-            tunnel: None,
-            watch: None,
-            has_stalled: false,
-            runs_model: false,
-            has_own_key: false,
-            keeps_errors: false,
+            attempt: Attempt::default(),
             first: None,
             others: None,
-            reads_tokens: false,
-            reads_model: false,
-            is_metered: false,
-            has_error_status: false,
             share: Share::default(),
             gate: None,
-            head_only: false,
             has_client_disconnected: false,
-            repeats: false,
-            web: None,
-            web_origin: None,
             is_aborted: false,
             maybe_delivered: false,
             was_refused: false,
-            pending_reset: None,
         }
     }
 
@@ -224,14 +181,15 @@ impl Exchange {
 
     /// Whether the tunnel of the last attempt was rejected before the worker saw anything.
     pub(super) fn was_rejected(&self) -> bool {
-        self.tunnel
+        self.attempt
+            .tunnel
             .as_ref()
             .is_some_and(|tunnel| tunnel.delivery.is_rejected())
     }
 
     /// The worker of the last attempt.
     pub(super) fn worker(&self) -> Option<&Arc<WorkerHealth>> {
-        self.tunnel.as_ref()?.health.get()
+        self.attempt.tunnel.as_ref()?.health.get()
     }
 
     /// Clients take `fault` to mean that no worker has seen the call, and retry. If one may have, it becomes C-ERR-9.
@@ -254,9 +212,10 @@ impl Exchange {
 
     /// The id of the last attempt, if it was speculative.
     pub(super) fn speculative_attempt(&self) -> Option<AttemptId> {
-        self.permit
+        self.attempt
+            .permit
             .as_ref()
-            .and(self.tunnel.as_ref())?
+            .and(self.attempt.tunnel.as_ref())?
             .delivery
             .attempt
     }
@@ -313,11 +272,11 @@ impl Exchange {
     ) -> impl Future<Output = End> + Send {
         async move {
             let bodyless = self.is_bodyless();
-            self.head_only = request.method() == Method::HEAD;
-            self.repeats = stream.is_reused() && request.method().is_idempotent();
+            self.attempt.head_only = request.method() == Method::HEAD;
+            self.attempt.repeats = stream.is_reused() && request.method().is_idempotent();
             let sent = match stream {
                 WorkerStream::H2(mut worker, permit) => {
-                    let credit = self.permit.insert(permit).credit();
+                    let credit = self.attempt.permit.insert(permit).credit();
                     let ready = self.ready(&mut worker).await;
                     let sent = ready.and_then(|()| over_h2(&mut worker, request, bodyless, credit));
                     sent.and_then(|(answer, sink)| self.send_body(sink, bodyless).map(|()| answer))
@@ -395,29 +354,39 @@ impl Exchange {
     ) -> Result<StatusCode, End> {
         let status = head.status();
         let is_grpc = headers::is_grpc(head.headers());
-        let web = self.web.filter(|web| web.answers(head.headers_mut()));
-        if self.web.is_some() {
-            cors::allow_translated(head.headers_mut(), self.web_origin.as_deref());
+        let web = self
+            .attempt
+            .handling
+            .web
+            .filter(|web| web.answers(head.headers_mut()));
+        if self.attempt.handling.web.is_some() {
+            cors::allow_translated(
+                head.headers_mut(),
+                self.attempt.handling.web_origin.as_deref(),
+            );
         }
         let ends = read.is_empty() && body.is_end();
         let grpc_status = ends.then(|| headers::grpc_status(head.headers())).flatten();
         self.watch_head(status, grpc_status);
         let filter = self.output_filter(&head, ends);
-        let tokens = (self.reads_tokens && status.is_success()).then(|| {
-            let mut reader = Box::new(TokenReader::new(head.headers(), self.reads_model));
+        let tokens = (self.attempt.handling.reads_tokens && status.is_success()).then(|| {
+            let mut reader = Box::new(TokenReader::new(
+                head.headers(),
+                self.attempt.handling.reads_model,
+            ));
             reader.observe(&read);
             reader
         });
-        self.has_error_status = !status.is_success();
+        self.attempt.has_error_status = !status.is_success();
         let estimator = tokens
             .as_ref()
-            .filter(|reader| self.is_metered && reader.is_readable())
+            .filter(|reader| self.attempt.handling.is_metered && reader.is_readable())
             .map(|_| {
                 let mut estimator = Box::new(Estimator::of_response());
                 estimator.observe(&read);
                 estimator
             });
-        let len = if self.head_only {
+        let len = if self.attempt.head_only {
             Some(0)
         } else {
             length(&head)
@@ -444,7 +413,7 @@ impl Exchange {
         down.tokens = tokens;
         down.estimator = estimator;
         down.note_status(grpc_status);
-        if let Some(permit) = &self.permit {
+        if let Some(permit) = &self.attempt.permit {
             down = down.counted(permit.share());
         }
         self.down = Some(down);
@@ -481,7 +450,7 @@ impl Exchange {
                 .is_some_and(|up| up.restart(sink, bodyless));
             return restarted.then_some(()).ok_or(End::Failed { again: false });
         };
-        let body = match self.web {
+        let body = match self.attempt.handling.web {
             Some(GrpcWeb { text: true }) => Source::Text(Box::new(body), BytesMut::new()),
             _ => body,
         };
@@ -489,7 +458,11 @@ impl Exchange {
         let up = self
             .up
             .insert(Flow::new(body, sink, bodyless).counted(share).keep());
-        up.estimator = self.is_metered.then(|| Box::new(Estimator::of_request()));
+        up.estimator = self
+            .attempt
+            .handling
+            .is_metered
+            .then(|| Box::new(Estimator::of_request()));
         Ok(())
     }
 
@@ -562,6 +535,7 @@ impl Exchange {
     /// that as UNAVAILABLE, also within a message.
     fn poll_node_stopped(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let is_stopping = self
+            .attempt
             .tunnel
             .as_ref()
             .is_some_and(|tunnel| tunnel.was_stopped());
@@ -686,7 +660,7 @@ impl Exchange {
                 }
             }
             _ => End::Failed {
-                again: failure.left_out || self.was_rejected() || self.repeats,
+                again: failure.left_out || self.was_rejected() || self.attempt.repeats,
             },
         }
     }

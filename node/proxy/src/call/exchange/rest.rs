@@ -49,11 +49,15 @@ impl Exchange {
     /// Ends a response whose worker has failed. If that takes a reset, [`Self::finish_response`] sends it.
     pub(super) fn failed_after_head(&mut self, failure: StreamError) -> End {
         let reset = failure.reason.filter(|_| failure.reset).map(for_client);
-        let was_aborted = self.tunnel.as_ref().is_some_and(|one| one.was_aborted());
+        let was_aborted = self
+            .attempt
+            .tunnel
+            .as_ref()
+            .is_some_and(|one| one.was_aborted());
         if failure.is_connection_lost() && was_aborted {
             self.break_response();
         } else if !(failure.is_connection_lost() && self.end_as_unavailable()) {
-            self.pending_reset = Some(reset.unwrap_or(Reason::INTERNAL_ERROR));
+            self.attempt.pending_reset = Some(reset.unwrap_or(Reason::INTERNAL_ERROR));
         }
         reset.map_or(End::Broken, End::WorkerReset)
     }
@@ -79,17 +83,17 @@ impl Exchange {
 
     /// Whether [`Self::finish_response`] has anything to do.
     pub(crate) fn has_unfinished_response(&self) -> bool {
-        self.pending_reset.is_some()
+        self.attempt.pending_reset.is_some()
     }
 
     /// Forwards the last bytes of a failed worker however late the client reads them, and then resets the response. The call
     /// must have released its slot.
     pub(crate) async fn finish_response(&mut self) {
-        self.permit = None;
+        self.attempt.permit = None;
         if let Some(up) = &mut self.up {
             up.reset(Reason::CANCEL);
         }
-        if let (Some(down), Some(reason)) = (&mut self.down, self.pending_reset.take()) {
+        if let (Some(down), Some(reason)) = (&mut self.down, self.attempt.pending_reset.take()) {
             forward_rest(down, self.up.as_mut()).await;
             down.reset(reason);
         }

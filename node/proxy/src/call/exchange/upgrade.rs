@@ -191,7 +191,7 @@ impl Exchange {
         if !upgrade.agreed(&mut head, protocol, offered) {
             return End::Failed { again: false };
         }
-        if let Some(mut watch) = self.watch.take() {
+        if let Some(mut watch) = self.attempt.watch.take() {
             watch.end(pontoon_health::Outcome::Succeeded);
         }
         if upgrade.is_websocket() {

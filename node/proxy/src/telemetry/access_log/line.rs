@@ -1,10 +1,10 @@
 //! Writes the log line of a finished call.
 
-use super::{AccessLog, Summary};
+use super::AccessLog;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::log_limiter::LogLimiter;
 use pontoon_auth::Caller;
-use pontoon_health::{End, Ending, Outcome};
+use pontoon_health::{End, Ending, Finished, Outcome};
 use pontoon_net::log;
 use std::sync::Arc;
 
@@ -13,13 +13,13 @@ impl AccessLog {
     pub(super) fn is_logged(
         &self,
         ending: &Ending,
-        summary: &Summary,
+        label: &'static str,
         limiter: &Arc<LogLimiter>,
         counters: &Counters,
     ) -> bool {
         let is_allowed = match (self.session, ending) {
             (None, Ending::Fault(fault)) => limiter.allows(fault.row().label, counters),
-            (None, _) => limiter.allows(summary.label, counters),
+            (None, _) => limiter.allows(label, counters),
             (Some(_), Ending::Forwarded(End::Whole(_))) if self.facts.error_event.is_none() => {
                 limiter.samples()
             }
@@ -28,17 +28,25 @@ impl AccessLog {
         is_allowed && tracing::enabled!(target: log::CALLS, tracing::Level::INFO)
     }
 
-    pub(super) fn write_line(self, method: &str, path: &str, ending: &Ending, summary: Summary) {
-        let Summary {
-            label: outcome,
-            total,
+    pub(super) fn write_line(
+        self,
+        method: &str,
+        path: &str,
+        outcome: &'static str,
+        ending: &Ending,
+        call: &Finished,
+        has_tokens: bool,
+    ) {
+        let Finished {
+            duration: total,
             first_byte,
             first_data,
             queued,
             bytes,
-            tokens,
             ..
-        } = summary;
+        } = *call;
+        let tokens = has_tokens.then_some(call.tokens);
+        let model = call.asked_model.clone();
         let (fault, error, status) = match ending {
             Ending::Fault(fault) => (Some(fault.row().label), Some(fault.row().text), None),
             Ending::Forwarded(End::Whole(status)) => (None, None, Some(status.as_u16())),
@@ -46,7 +54,7 @@ impl AccessLog {
         };
         let failed_at = self.worker.clone().filter(|_| {
             matches!(
-                summary.outcome,
+                call.outcome,
                 Outcome::WorkerError(_) | Outcome::Unavailable | Outcome::Cancelled
             )
         });
@@ -93,10 +101,10 @@ impl AccessLog {
                 worker_name = failed_at.as_ref().map(|worker| &*worker.name),
                 worker_problem = problem.map(|problem| problem.to_string()),
                 remembered_worker = self.remembered,
-                model = self.model.as_deref(),
-                input_tokens = tokens.map(|tokens| tokens.input),
-                cached_tokens = tokens.map(|tokens| tokens.cached),
-                output_tokens = tokens.map(|tokens| tokens.output),
+                model = model.as_deref(),
+                input_tokens = tokens.map(|tokens| tokens[0]),
+                cached_tokens = tokens.map(|tokens| tokens[1]),
+                output_tokens = tokens.map(|tokens| tokens[2]),
                 "call"
             );
         });

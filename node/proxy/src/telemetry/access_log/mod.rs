@@ -1,15 +1,15 @@
 //! The access log: writes one event per call, and updates the call counters. Calls that reached no session are logged
 //! up to a limit (see `log_limiter`).
 //!
-//! An entry ends in a [`Summary`], which [`count`] adds to the counters, the traffic, the usage and the [`recent`] calls, [`span`] to its trace, and [`line`](mod@line)
-//! to the log.
+//! An entry ends in one [`Finished`], which [`count`] adds to the counters, the traffic, the usage and the recent calls, and [`line`](mod@line)
+//! to the log. [`span`] completes its trace.
 //!
 //! It contains no secrets: no headers except ids, no query string, and no error text written by a peer.
 
 mod carried;
 mod count;
+mod finished;
 mod line;
-mod recent;
 mod span;
 
 pub(crate) use carried::count_carried;
@@ -18,8 +18,8 @@ use super::counters::Counters;
 use super::log_limiter::LogLimiter;
 use http::{HeaderMap, request};
 use pontoon_auth::{Caller, Holder};
-use pontoon_health::{Budget, End, Ending, Facts, Model, Outcome, WorkerHealth};
-use pontoon_llm::{Report, Tokens};
+use pontoon_health::{Budget, End, Ending, Facts, Model, WorkerHealth};
+use pontoon_llm::Report;
 use pontoon_net::traces::{self, Span};
 use pontoon_net::{clock, random};
 use pontoon_proto::id::{FunctionId, RequestId, VersionId};
@@ -89,24 +89,6 @@ pub(crate) struct AccessLog {
     /// The number of the last attempt's tunnel, as in that tunnel's own log line.
     tunnel: Option<NonZeroU64>,
     span: Span,
-}
-
-/// The results of a finished call.
-#[derive(Clone, Copy)]
-struct Summary {
-    outcome: Outcome,
-    /// The way in which it has ended, for the log and the trace.
-    label: &'static str,
-    total: Duration,
-    /// The time until the response's headers, and until the first byte of its body.
-    first_byte: Option<Duration>,
-    first_data: Option<Duration>,
-    queued: Option<Duration>,
-    /// The bytes sent to the worker and to the client.
-    bytes: (u64, u64),
-    tokens: Option<Tokens>,
-    /// Its response was read for tokens, and has reported none.
-    lacks_tokens: bool,
 }
 
 impl AccessLog {
@@ -192,69 +174,35 @@ impl AccessLog {
         bytes: (u64, u64),
         report: Option<Report>,
     ) -> Option<Box<CallSummary>> {
-        let summary = self.summarize(ending, bytes, report.as_ref());
-        let finished = self.finished(request, ending, &summary);
-        self.count(request, ending, &summary, &finished, counters);
-        self.model = self.model.take().or_else(|| report?.model);
-        let carried = if self.is_carried {
-            let recent = self.recent_call(ending, &summary, &finished);
-            Some(carried::summarize(finished, recent, ending, bytes))
-        } else {
-            if count::is_listed(request, ending, &finished) {
-                counters
-                    .traffic
-                    .recent
-                    .record(self.recent_call(ending, &summary, &finished));
-            }
-            None
+        let has_tokens = report
+            .as_ref()
+            .is_some_and(|report| report.tokens.is_some());
+        let call = self.finished(request, ending, bytes, report);
+        let is_keepalive = call.function.is_none() && count::is_keepalive(request);
+        if !is_keepalive {
+            self.add_to_usage(ending, &call, counters);
+        }
+        let label = match ending {
+            Ending::Here => "answered here",
+            Ending::Fault(_) => "fault",
+            Ending::LeftEarly | Ending::Forwarded(End::Cancelled) => "cancelled",
+            Ending::Forwarded(End::Whole(_)) => "whole",
+            Ending::Forwarded(End::WorkerReset(_)) => "reset by the worker",
+            Ending::Forwarded(_) => "broken",
         };
+        let carried = self.is_carried.then(|| carried::to_message(&call));
         // A method is a token, so each byte is a character.
         let method = request.method.as_str();
         let method = &method[..method.len().min(METHOD_MAX)];
         let path = request.uri.path();
         let path = &path[..path.floor_char_boundary(PATH_MAX)];
         if self.span.is_recorded() {
-            self.describe(method, path, summary.label, ending);
+            self.describe(method, path, label, ending);
         }
-        if self.is_logged(ending, &summary, log_limiter, counters) {
-            self.write_line(method, path, ending, summary);
+        if self.is_logged(ending, label, log_limiter, counters) {
+            self.write_line(method, path, label, ending, &call, has_tokens);
         }
+        count::count(counters, call, is_keepalive);
         carried
-    }
-
-    /// Completes the entry, and decides its outcome.
-    fn summarize(
-        &mut self,
-        ending: &Ending,
-        bytes: (u64, u64),
-        report: Option<&Report>,
-    ) -> Summary {
-        let queued = self.queued.or_else(|| Some(self.admitted_at?.elapsed()));
-        self.facts.unserved_wait = queued.filter(|_| self.attempts == 0);
-        if self.facts.error_event.is_some() {
-            self.reason = Some("the stream has ended in an error event");
-        }
-        Summary {
-            outcome: Outcome::of_call(ending, self.facts),
-            label: match ending {
-                Ending::Here => "answered here",
-                Ending::Fault(_) => "fault",
-                Ending::LeftEarly | Ending::Forwarded(End::Cancelled) => "cancelled",
-                Ending::Forwarded(End::Whole(_)) => "whole",
-                Ending::Forwarded(End::WorkerReset(_)) => "reset by the worker",
-                Ending::Forwarded(_) => "broken",
-            },
-            total: self.started_at.elapsed(),
-            first_byte: self
-                .response_at
-                .map(|at| at.saturating_duration_since(self.started_at)),
-            first_data: self
-                .first_data_at
-                .map(|at| at.saturating_duration_since(self.started_at)),
-            queued,
-            bytes,
-            tokens: report.and_then(|report| report.tokens),
-            lacks_tokens: report.is_some_and(|report| report.tokens.is_none()),
-        }
     }
 }
