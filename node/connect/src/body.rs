@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures::FutureExt as _;
-use futures::future::{self, BoxFuture, OptionFuture};
+use futures::future::{self, BoxFuture};
 use http::{HeaderMap, Version};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
@@ -31,7 +31,7 @@ const FLUSH_MAX: Duration = Duration::from_millis(500);
 /// A body in either direction. hyper resets the stream with the reason of its error.
 pub(crate) type AnyBody = UnsyncBoxBody<Bytes, h2::Error>;
 
-type Polled = Poll<Option<Result<Frame<Bytes>, h2::Error>>>;
+type Polled<E> = Poll<Option<Result<Frame<Bytes>, E>>>;
 
 pub(crate) fn whole(bytes: impl Into<Bytes>) -> AnyBody {
     Full::new(bytes.into())
@@ -66,106 +66,121 @@ pub(crate) fn reset_of(error: &hyper::Error) -> Option<h2::Reason> {
         .filter(|reason| !matches!(*reason, h2::Reason::NO_ERROR | h2::Reason::REFUSED_STREAM))
 }
 
+/// The failure of a received body: the reason of the peer's reset, or `None` if its connection was lost.
+type Failure = Option<h2::Reason>;
+
 /// A received body. hyper itself takes a reset with `NO_ERROR` for its end.
 pub(crate) struct Strict {
     inner: Incoming,
     is_http2: bool,
-    /// Set for a gRPC response, with the means to close the client's connection.
-    grpc: Option<(Messages, CancellationToken)>,
-    /// Set for a response, whose failure must not overtake its data (C-FWD-8b).
-    unwritten: Option<Unwritten>,
-    /// After a failure: the reason of the reset, and the wait for the data.
-    failure: Option<(Option<h2::Reason>, BoxFuture<'static, ()>)>,
-    has_ended: bool,
 }
 
 impl Strict {
     pub(crate) fn new(inner: Incoming, version: Version) -> Self {
-        Self {
-            inner,
-            is_http2: version == Version::HTTP_2,
-            grpc: None,
-            unwritten: None,
-            failure: None,
-            has_ended: false,
-        }
-    }
-
-    pub(crate) fn response(inner: Incoming, version: Version) -> Self {
-        Self {
-            unwritten: Some(Unwritten::default()),
-            ..Self::new(inner, version)
-        }
-    }
-
-    /// A gRPC response. If it loses its connection, it ends with the status that libraries report for that, and retry.
-    pub(crate) fn grpc(inner: Incoming, close: CancellationToken) -> Self {
-        Self {
-            grpc: Some((Messages::default(), close)),
-            ..Self::response(inner, Version::HTTP_2)
-        }
-    }
-}
-
-impl Strict {
-    /// The next frame, or the reason of the reset that has ended the body.
-    fn poll_inner(
-        &mut self,
-        cx: &mut Context<'_>,
-    ) -> Poll<Result<Option<Frame<Bytes>>, Option<h2::Reason>>> {
-        let frame = match ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
-            Some(frame) => frame.map_err(|error| reset_of(&error))?,
-            None if !self.is_http2 || self.inner.is_end_stream() => return Poll::Ready(Ok(None)),
-            None => return Poll::Ready(Err(None)),
-        };
-        self.has_ended = frame.is_trailers();
-        if let (Some((messages, _)), Some(data)) = (&mut self.grpc, frame.data_ref()) {
-            messages.advance(data);
-        }
-        Poll::Ready(Ok(Some(match &mut self.unwritten {
-            Some(unwritten) => frame.map_data(|data| unwritten.track(data)),
-            None => frame,
-        })))
+        let is_http2 = version == Version::HTTP_2;
+        Self { inner, is_http2 }
     }
 }
 
 impl Body for Strict {
     type Data = Bytes;
+    type Error = Failure;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<Failure> {
+        Poll::Ready(match ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
+            Some(Ok(frame)) => {
+                // No reset can follow the trailers.
+                self.is_http2 &= !frame.is_trailers();
+                Some(Ok(frame))
+            }
+            Some(Err(error)) => Some(Err(reset_of(&error))),
+            None => (self.is_http2 && !self.inner.is_end_stream()).then_some(Err(None)),
+        })
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}
+
+/// A body that is being forwarded. Its failure waits until its data has been written, because a reset would discard that (C-FWD-8b).
+pub(crate) struct Forwarded<B> {
+    inner: B,
+    unwritten: Unwritten,
+    /// The limit of that wait.
+    flush_max: Option<Duration>,
+    /// Set for a gRPC response, with the means to close the client's connection.
+    grpc: Option<(Messages, CancellationToken)>,
+    failure: Option<(Failure, BoxFuture<'static, ()>)>,
+    has_ended: bool,
+}
+
+impl<B> Forwarded<B> {
+    /// With `close`, it is a gRPC response. If that loses its connection, it ends with the status that libraries report for that, and
+    /// retry.
+    pub(crate) fn new(inner: B, close: Option<CancellationToken>) -> Self {
+        Self {
+            inner,
+            unwritten: Unwritten::default(),
+            flush_max: None,
+            grpc: close.map(|close| (Messages::default(), close)),
+            failure: None,
+            has_ended: false,
+        }
+    }
+}
+
+impl<B: Body<Data = Bytes, Error = Failure> + Unpin> Body for Forwarded<B> {
+    type Data = Bytes;
     type Error = h2::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
-        if self.has_ended {
-            return Poll::Ready(None);
-        }
-        let reset = loop {
-            if let Some((reset, written)) = &mut self.failure {
-                ready!(written.poll_unpin(cx));
-                break *reset;
-            }
-            let reset = match ready!(self.poll_inner(cx)) {
-                Ok(frame) => return Poll::Ready(frame.map(Ok)),
-                Err(reset) => reset,
-            };
-            let written = OptionFuture::from(self.unwritten.as_ref().map(Unwritten::written));
-            self.failure = Some((reset, written.map(drop).boxed()));
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<h2::Error> {
+        let this = self.get_mut();
+        let (reset, written) = match &mut this.failure {
+            _ if this.has_ended => return Poll::Ready(None),
+            Some(failure) => failure,
+            none => match ready!(Pin::new(&mut this.inner).poll_frame(cx)) {
+                None => return Poll::Ready(None),
+                Some(Ok(frame)) => {
+                    this.has_ended = frame.is_trailers();
+                    if let (Some((messages, _)), Some(data)) = (&mut this.grpc, frame.data_ref()) {
+                        messages.advance(data);
+                    }
+                    return Poll::Ready(Some(
+                        Ok(frame.map_data(|data| this.unwritten.track(data))),
+                    ));
+                }
+                Some(Err(reset)) => {
+                    let written = this.unwritten.written();
+                    none.insert(match this.flush_max {
+                        Some(limit) => (reset, clock::within(limit, written).map(drop).boxed()),
+                        None => (reset, written.map(drop).boxed()),
+                    })
+                }
+            },
         };
-        self.failure = Some((reset, future::always_ready(|| ()).boxed()));
-        if let Some((messages, close)) = self.grpc.as_ref().filter(|_| reset.is_none()) {
-            // All libraries report a closed connection as UNAVAILABLE, but only most do so for trailers within a message.
-            if !messages.is_at_boundary() {
-                close.cancel();
-                return Poll::Pending;
-            }
-            self.has_ended = true;
-            let trailers = grpc_status(
-                Code::Unavailable,
-                b"pontoon connect: the connection to the node was lost",
-            );
-            return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
+        ready!(written.poll_unpin(cx));
+        *written = future::always_ready(|| ()).boxed();
+        let Some((messages, close)) = this.grpc.as_ref().filter(|_| reset.is_none()) else {
+            return Poll::Ready(Some(Err(reset
+                .unwrap_or(h2::Reason::INTERNAL_ERROR)
+                .into())));
+        };
+        // All libraries report a closed connection as UNAVAILABLE, but only most do so for trailers within a message.
+        if !messages.is_at_boundary() {
+            close.cancel();
+            return Poll::Pending;
         }
-        Poll::Ready(Some(Err(reset
-            .unwrap_or(h2::Reason::INTERNAL_ERROR)
-            .into())))
+        this.has_ended = true;
+        let trailers = grpc_status(
+            Code::Unavailable,
+            b"pontoon connect: the connection to the node was lost",
+        );
+        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -196,9 +211,6 @@ struct Attempt {
     number: u32,
     /// The frames of earlier attempts that it has yet to send.
     earlier: std::vec::IntoIter<Frame<Bytes>>,
-    unwritten: Unwritten,
-    /// After the client's abort: the wait for the data, which a reset would discard.
-    flush: Option<BoxFuture<'static, ()>>,
 }
 
 fn copy(frame: &Frame<Bytes>) -> Frame<Bytes> {
@@ -225,13 +237,15 @@ impl Replay {
         state.cost.filter(|_| !state.has_failed)?;
         state.attempt += 1;
         let earlier = Vec::from_iter(state.kept.iter().map(copy)).into_iter();
+        let attempt = Attempt {
+            state: self.0.clone(),
+            number: state.attempt,
+            earlier,
+        };
         Some(
-            Attempt {
-                state: self.0.clone(),
-                number: state.attempt,
-                earlier,
-                unwritten: Unwritten::default(),
-                flush: None,
+            Forwarded {
+                flush_max: Some(FLUSH_MAX),
+                ..Forwarded::new(attempt, None)
             }
             .boxed_unsync(),
         )
@@ -246,15 +260,17 @@ impl Drop for Replay {
     }
 }
 
-impl Attempt {
-    /// The next frame. A failure repeats.
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Polled {
+impl Body for Attempt {
+    type Data = Bytes;
+    type Error = Failure;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<Failure> {
         if let Some(frame) = self.earlier.next() {
             return Poll::Ready(Some(Ok(frame)));
         }
         let state = &mut *self.state.lock();
         if state.attempt != self.number {
-            return Poll::Ready(Some(Err(h2::Reason::CANCEL.into())));
+            return Poll::Ready(Some(Err(Some(h2::Reason::CANCEL))));
         }
         let next = ready!(Pin::new(&mut state.source).poll_frame(cx));
         if let Some(Ok(frame)) = &next {
@@ -270,25 +286,6 @@ impl Attempt {
         }
         state.has_failed |= matches!(next, Some(Err(_)));
         Poll::Ready(next)
-    }
-}
-
-impl Body for Attempt {
-    type Data = Bytes;
-    type Error = h2::Error;
-
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
-        let this = self.get_mut();
-        let next = ready!(this.poll_next(cx));
-        if let Some(Err(_)) = next {
-            let flush = this.flush.get_or_insert_with(|| {
-                let written = this.unwritten.written();
-                clock::within(FLUSH_MAX, written).map(drop).boxed()
-            });
-            ready!(flush.poll_unpin(cx));
-            *flush = future::always_ready(|| ()).boxed();
-        }
-        Poll::Ready(next.map(|frame| Ok(frame?.map_data(|data| this.unwritten.track(data)))))
     }
 
     fn is_end_stream(&self) -> bool {

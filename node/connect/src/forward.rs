@@ -1,6 +1,6 @@
 //! Forwards one call in the session, and retries it at another node if it has certainly not run (C-LOC-2).
 
-use crate::body::{AnyBody, Replay, Strict};
+use crate::body::{AnyBody, Forwarded, Replay, Strict};
 use crate::failure::{Failure, is_message_of};
 use crate::guard::Guard;
 use crate::nodes::{Node, SendError};
@@ -164,9 +164,12 @@ impl Call<'_> {
         let is_grpc =
             self.head.version == Version::HTTP_2 && Dialect::of(&head.headers) == Dialect::Grpc;
         let body = if is_grpc {
-            Strict::grpc(body, self.client.close.clone())
+            Forwarded::new(
+                Strict::new(body, http::Version::HTTP_2),
+                Some(self.client.close.clone()),
+            )
         } else {
-            Strict::response(body, head.version)
+            Forwarded::new(Strict::new(body, head.version), None)
         };
         head.version = self.head.version;
         rewrite::origins(&mut head.headers, &remote, &self.origin);
