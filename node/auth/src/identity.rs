@@ -23,8 +23,7 @@ pub struct Caller {
     pub tenant: TenantId,
     /// Its identity as the owner of private sessions.
     pub owner: Owner,
-    /// Whether it may use the management routes of its own tenant's model servers (C-TOK-5).
-    pub may_manage: bool,
+    may_manage: bool,
     credential: Credential,
 }
 
@@ -50,10 +49,19 @@ enum Credential {
     Token(Arc<str>, Arc<Trust>),
     /// A credential that the external authority has approved for some versions of the called function.
     Approved(Arc<Approval>, Arc<Trust>),
-    /// A session token, with the identity of the key that has minted it.
-    Session(Arc<SessionToken>, Owner),
+    /// A session token.
+    Session(Arc<Minted>),
     /// The record of one that another process of this node has accepted. It permits nothing.
     Recorded(Arc<directory::Credential>),
+}
+
+/// A session token with a valid signature.
+#[derive(Debug, PartialEq, Eq)]
+struct Minted {
+    token: SessionToken,
+    /// The key that has minted it, and that key's identity.
+    key: Option<Arc<Key>>,
+    minter: Owner,
 }
 
 /// The user of a key.
@@ -164,7 +172,11 @@ impl Caller {
             tenant,
             owner: named_by(minter, &token.subject),
             may_manage: false,
-            credential: Credential::Session(Arc::new(token), minter),
+            credential: Credential::Session(Arc::new(Minted {
+                token,
+                key: key.cloned(),
+                minter,
+            })),
         })
     }
 
@@ -189,6 +201,21 @@ impl Caller {
             }),
             KeyValidation::Rejected(_) | KeyValidation::Unknown => None,
         }
+    }
+
+    /// Whether it may use every route of a tenant's model servers (C-TOK-5).
+    pub fn manages(&self, tenant: TenantId) -> bool {
+        self.may_manage && self.tenant == tenant
+    }
+
+    /// The `--allow` rules of its key, which a session token inherits.
+    pub fn rules(&self) -> &[String] {
+        let key = match &self.credential {
+            Credential::Key(key, _) => Some(key),
+            Credential::Session(minted) => minted.key.as_ref(),
+            _ => None,
+        };
+        key.map_or(&[], |key| &key.allow)
     }
 
     /// Whether it has no credential, and runs as a public key.
@@ -247,7 +274,7 @@ impl Caller {
                 KeyKind::Worker { .. } | KeyKind::Admin(_) => None,
             },
             Credential::Token(_, trust) | Credential::Approved(_, trust) => Some(&trust.functions),
-            Credential::Session(token, _) => Some(std::slice::from_ref(&token.function)),
+            Credential::Session(minted) => Some(std::slice::from_ref(&minted.token.function)),
             Credential::Recorded(_) => None,
         }
     }
@@ -255,7 +282,7 @@ impl Caller {
     /// The session token, if that is the credential.
     pub fn session_token(&self) -> Option<&SessionToken> {
         match &self.credential {
-            Credential::Session(token, _) => Some(token),
+            Credential::Session(minted) => Some(&minted.token),
             _ => None,
         }
     }
@@ -268,8 +295,8 @@ impl Caller {
     /// The sessions that it may use.
     pub fn reach(&self) -> SessionScope {
         match &self.credential {
-            Credential::Session(token, _) if token.session.is_none() => SessionScope::Subject,
-            Credential::Session(_, minter) => SessionScope::Granted(*minter),
+            Credential::Session(minted) if minted.token.session.is_none() => SessionScope::Subject,
+            Credential::Session(minted) => SessionScope::Granted(minted.minter),
             _ => SessionScope::Tenant,
         }
     }
@@ -347,7 +374,7 @@ impl Caller {
         match &self.credential {
             Credential::Key(key, _) => key.has_expired(unix_now),
             Credential::Token(..) | Credential::Approved(..) | Credential::Recorded(_) => false,
-            Credential::Session(token, _) => token.expires_unix <= unix_now,
+            Credential::Session(minted) => minted.token.expires_unix <= unix_now,
         }
     }
 
@@ -357,7 +384,7 @@ impl Caller {
             Credential::Token(subject, _) | Credential::Key(_, KeyUser::Named(subject)) => subject,
             Credential::Key(key, _) => &key.subject,
             Credential::Approved(approval, _) => &approval.subject,
-            Credential::Session(token, _) => &token.subject,
+            Credential::Session(minted) => &minted.token.subject,
             Credential::Recorded(record) => record.subject.as_deref().unwrap_or_default(),
         }
     }

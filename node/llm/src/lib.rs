@@ -1,15 +1,15 @@
 //! Everything that Pontoon knows about the APIs of LLM servers. Pure.
 //!
-//! The [`table`] has a row for each endpoint. A [`route`] is the row of one request, and [`management`] recognizes the owner's routes
-//! in any spelling. [`fields`] reads a request's model, its stored [`object`] and its [`prompt`]. [`lists`], [`progress`],
+//! The [`table`] has a row for each endpoint. A [`route`] is the row of one request, and [`access`] decides whether it is open
+//! without `--manage`. [`fields`] reads a request's model, its stored [`object`] and its [`prompt`]. [`lists`], [`progress`],
 //! [`events`] and [`tokens`] read responses, and an [`estimate`] replaces missing counts.
 
+mod access;
 mod changes;
 mod estimate;
 mod events;
 mod fields;
 mod lists;
-mod management;
 mod multipart;
 mod nesting;
 mod object;
@@ -20,6 +20,7 @@ mod route;
 mod table;
 mod tokens;
 
+pub use access::{is_normal as is_normal_target, loads_model};
 pub use changes::{ChangeFields, UNLOAD_BYTES_MAX, read as read_change, upload_path};
 pub use estimate::Estimator;
 pub use events::ErrorEvent;

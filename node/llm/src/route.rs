@@ -2,8 +2,10 @@
 //! bypassing the slots.
 
 use super::fields::{Fields, Reading};
-use super::table::{Access, Class, List, ModelChange, Row, Subject, TABLE};
-use super::{management, object};
+use super::table::{
+    Access, Class, GRPC_ENGINES, List, ModelChange, Row, Subject, TABLE, matches, matches_exactly,
+};
+use super::{access, object};
 use http::header::{CONTENT_LENGTH, UPGRADE};
 use http::{Method, request};
 use percent_encoding::percent_decode_str;
@@ -34,7 +36,7 @@ fn initial(path: &str) -> usize {
 pub struct Route<'a> {
     request: &'a request::Parts,
     row: Option<&'static Row>,
-    /// The request is spelled as a row for everyone, which saves the slower matcher.
+    /// The request is spelled as a row for everyone, which saves the slower checks.
     is_public: bool,
 }
 
@@ -107,38 +109,50 @@ impl<'a> Route<'a> {
                 || path.ends_with("/api/ps"))
     }
 
-    /// Whether the request may reach a management route.
+    /// Whether the request manages a known server, which decides about its worker and its key. It is no check of access.
     pub fn is_management(self) -> bool {
-        let request::Parts {
-            method,
-            uri,
-            headers,
-            ..
-        } = self.request;
-        let is_websocket = || {
-            let mut upgrades = headers.get_all(UPGRADE).iter();
-            upgrades.any(|value| {
-                value
-                    .to_str()
-                    .is_ok_and(|value| value.to_ascii_lowercase().contains("websocket"))
+        if self.is_public {
+            return false;
+        }
+        let request = self.request;
+        let mut upgrades = request.headers.get_all(UPGRADE).iter();
+        let is_websocket =
+            upgrades.any(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"));
+        let method = if is_websocket {
+            &Method::CONNECT
+        } else {
+            &request.method
+        };
+        let path = percent_decode_str(request.uri.path()).decode_utf8_lossy();
+        let service = path.split('/').nth(1).unwrap_or_default();
+        if GRPC_ENGINES.iter().any(|engine| matches(engine, service)) {
+            return !access::is_grpc_inference(&path);
+        }
+        // The server may have a prefix, so a route may start at any segment. Below a resource such as `/v1/models`, segments are ids.
+        let last_start = path.find("/v1/").map_or(path.len(), |at| at + "/v1".len());
+        let mut starts = path
+            .match_indices('/')
+            .take_while(|(at, _)| *at <= last_start);
+        let is_managed = |rest: &str| {
+            TABLE.iter().any(|row| {
+                let applies = row.access == Access::Managed
+                    || row.access == Access::ManagedMethods && row.methods.include(method);
+                applies && matches(row.path, rest)
             })
         };
-        !self.is_public
-            && management::is_management(
-                if is_websocket() {
-                    &Method::CONNECT
-                } else {
-                    method
-                },
-                uri,
-            )
+        access::loads_model(&request.uri) || starts.any(|(at, _)| is_managed(&path[at..]))
     }
 
-    /// Whether the request is only for the tenant that owns the server.
-    pub fn is_for_owner(self) -> bool {
-        !self.is_public
-            && (self.is_management()
-                || management::lists_objects(&self.request.method, &self.request.uri))
+    /// Whether callers without `--manage` may send it, as an upgrade or as an ordinary request (C-TOK-5).
+    pub fn is_open(self, as_upgrade: bool) -> bool {
+        let method = match (&self.request.method, as_upgrade) {
+            (&Method::GET | &Method::CONNECT, true) => &Method::CONNECT,
+            (_, true) => return false,
+            (&Method::CONNECT, false) => &Method::GET,
+            (_, false) if self.is_public => return true,
+            (method, false) => method,
+        };
+        access::is_open(method, &self.request.uri)
     }
 
     /// Whether the request only reads, or deletes a stored object.
@@ -242,38 +256,37 @@ impl<'a> Route<'a> {
     }
 }
 
-fn matches_exactly(mut pattern: &str, mut path: &str) -> Option<()> {
-    while let Some((before, rest)) = pattern.split_once('{') {
-        let (name, after) = rest.split_once('}')?;
-        let rest = path.strip_prefix(before)?;
-        let (segment, rest) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        let is_valid = if name == "kind" {
-            object::KINDS.contains(&segment)
-        } else {
-            object::is_encoded_id(segment)
-        };
-        is_valid.then_some(())?;
-        pattern = after;
-        path = rest;
-    }
-    management::matches(pattern, path).then_some(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn request(line: &str) -> request::Parts {
+        let (method, uri) = line.split_once(' ').unwrap();
+        let request = http::Request::builder().method(method).uri(uri);
+        request.body(()).unwrap().into_parts().0
+    }
+
     #[test]
-    fn c_tok_5_no_row_for_everyone_is_a_management_route() {
-        for row in TABLE.iter().filter(|row| row.access == Access::Everyone) {
-            let path = row.path.replace("{kind}", "files").replace("{id}", "a");
-            for method in [Method::GET, Method::POST, Method::DELETE] {
-                let is_managed = management::is_management(&method, &path.parse().unwrap());
-                assert!(
-                    !(is_managed && row.methods.include(&method)),
-                    "{method} {path}"
-                );
-            }
+    fn c_mod_3d_management_routes_are_recognized_below_a_prefix_but_not_in_ids() {
+        for (line, expected) in [
+            ("POST /api/%70ull", true),
+            ("POST /llm/v1/load_lora_adapter", true),
+            ("POST /api/v1/models/load", true),
+            ("POST /props", true),
+            ("GET /models?reload=1", true),
+            ("POST /vllm.Control/Shutdown", true),
+            ("GET /props?autoload=false", false),
+            ("GET /v1/models/sleep", false),
+            ("POST /v1/responses/load/cancel", false),
+            ("POST /vllm.grpc.engine.VllmEngine/Generate", false),
+            ("POST /key/generate", false),
+        ] {
+            let route = request(line);
+            assert_eq!(
+                Route::of(&route, Dialect::Plain).is_management(),
+                expected,
+                "{line}"
+            );
         }
     }
 

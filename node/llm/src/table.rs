@@ -3,6 +3,7 @@
 //! The rows are from OpenAI's and Anthropic's APIs, Ollama 0.33, vLLM 0.36, vLLM-Omni 0.30, SGLang 0.5 and 1.0, LM Studio 0.4, and llama.cpp's
 //! server at commit `f5e6915c2`.
 
+use super::object;
 use http::Method;
 
 /// One endpoint.
@@ -90,12 +91,13 @@ impl Subject {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Access {
+    /// It is open without `--manage`, unlike the others and requests without a row.
     Everyone,
-    /// Only the owner may manage the server. That covers all methods of the path, because SGLang accepts `GET` for many changes.
+    /// It manages the server, so it goes to any worker, with the client's own key if it has one. That covers all methods of the path, because SGLang accepts `GET` for many changes.
     Managed,
     /// The same for only the row's methods.
     ManagedMethods,
-    /// Only the owner may see the data of all users.
+    /// It shows the data of all users.
     Private,
 }
 
@@ -355,29 +357,155 @@ pub(super) static TABLE: &[Row] = &[
     change(WebSocket, "/runtime").only(ManagedMethods),
 ];
 
-/// The methods of vLLM's and SGLang's gRPC services that only run or describe the model. A final `*` matches any text.
-pub(super) const GRPC_INFERENCE: &[&str] = &[
-    "generate*",
-    "textgenerate",
-    "embed",
-    "textembed",
-    "classify",
-    "score",
-    "rerank",
-    "chatcomplete",
-    "complete",
-    "tokenize",
-    "detokenize",
-    "parsefunctioncall",
-    "separatereasoning",
-    "openai*",
-    "anthropic*",
-    "ollama*",
-    "healthcheck",
-    "getmodelinfo",
-    "gettokenizer",
-    "listmodels",
+/// Further routes that are open without `--manage`. They are routed like any request without a row.
+pub(super) static OPEN: &[Row] = &[
+    run("/invocations"),
+    run("/v1/systemone"),
+    run("/v1/decisions"),
+    run("/v1/chat/completions/batch"),
+    run("/v1/classify"),
+    run("/v2/embed"),
+    run("/generative_scoring"),
+    run("/cohere/v2/chat"),
+    run("/inference/v1/generate"),
+    run("/vertex_generate"),
+    run("/tts"),
+    run("/audio/speech"),
+    row(WebSocket, "/v1/responses", Class::Run),
+    row(WebSocket, "/responses", Class::Run),
+    // Audio, images and videos of vLLM-Omni and SGLang.
+    run("/v1/audio/speech/batch"),
+    run("/v1/audio/generate"),
+    run("/v1/images/segmentations"),
+    run("/v1/videos/sync"),
+    run("/v1/videos/edits"),
+    run("/v1/videos/extensions"),
+    run("/v1/actions/generations"),
+    row(WebSocket, "/v1/audio/speech/stream", Class::Run),
+    row(WebSocket, "/v1/video/chat/stream", Class::Run),
+    row(WebSocket, "/v1/realtime/video", Class::Run),
+    row(WebSocket, "/v1/realtime_video/generate", Class::Run),
+    read("/v1/audio/voices"),
+    read("/v1/audio/models"),
+    // LM Studio's older REST API.
+    run("/api/v0/chat/completions"),
+    run("/api/v0/completions"),
+    run("/api/v0/embeddings"),
+    read("/api/v0/models/*"),
+    // Converting prompts and output, which needs no GPU.
+    row(Post, "/v1/chat/completions/render", Class::Read),
+    row(Post, "/v1/completions/render", Class::Read),
+    row(Post, "/v1/messages/render", Class::Read),
+    row(Post, "/v1/chat/completions/derender", Class::Read),
+    row(Post, "/v1/completions/derender", Class::Read),
+    row(Post, "/parse_function_call", Class::Read),
+    row(Post, "/separate_reasoning", Class::Read),
+    // Health and descriptions.
+    read("/health_generate"),
+    read("/health/liveness"),
+    read("/health/liveliness"),
+    read("/ready"),
+    read("/tokenizer_info"),
+    read("/v1/model_info"),
+    read("/api/hello"),
+    read("/docs"),
+    read("/openapi.json"),
+    // llama.cpp's web page: its streams, and its files.
+    read("/v1/stream"),
+    change(Delete, "/v1/stream"),
+    row(Post, "/v1/streams/lookup", Class::Read),
+    change(Post, "/v1/chat/completions/control"),
+    read("/index.html"),
+    read("/config.json"),
+    read("/build.json"),
+    read("/manifest.webmanifest"),
+    read("/service-worker.js"),
+    read("/sw.js"),
+    read("/_app/*"),
+    read("/recommended-mcp/*"),
+    read("/bundle.js"),
+    read("/bundle.css"),
+    read("/workbox-*"),
+    read("/favicon*"),
+    read("/pwa-*"),
+    read("/maskable-icon-*"),
+    read("/apple-touch-icon*"),
+    read("/apple-splash-*"),
 ];
+
+/// The gRPC services of vLLM and SGLang, in lower case.
+pub(super) const GRPC_ENGINES: &[&str] = &["vllm.*", "sglang.*"];
+
+/// The gRPC services and their methods that only run or describe a model, in lower case. A final `*` matches any text.
+pub(super) const GRPC_INFERENCE: &[(&[&str], &[&str])] = &[
+    (
+        &["grpc.health.*", "grpc.reflection.*", "vllm.inference"],
+        &["*"],
+    ),
+    (
+        &["vllm.*", "sglang.*", "trtllm.*"],
+        &[
+            "generate*",
+            "textgenerate",
+            "embed",
+            "textembed",
+            "classify",
+            "score",
+            "rerank",
+            "chatcomplete",
+            "complete",
+            "tokenize",
+            "detokenize",
+            "parsefunctioncall",
+            "separatereasoning",
+            "openai*",
+            "anthropic*",
+            "ollama*",
+            "healthcheck",
+            "getmodelinfo",
+            "gettokenizer",
+            "listmodels",
+        ],
+    ),
+    (
+        &["inference.grpcinferenceservice"],
+        &[
+            "modelinfer",
+            "modelstreaminfer",
+            "serverlive",
+            "serverready",
+            "servermetadata",
+            "modelready",
+            "modelmetadata",
+            "modelconfig",
+        ],
+    ),
+];
+
+/// Matches the path of a [`Row`].
+pub(super) fn matches_exactly(mut pattern: &str, mut path: &str) -> Option<()> {
+    while let Some((before, rest)) = pattern.split_once('{') {
+        let (name, after) = rest.split_once('}')?;
+        let rest = path.strip_prefix(before)?;
+        let (segment, rest) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let is_valid = if name == "kind" {
+            object::KINDS.contains(&segment)
+        } else {
+            object::is_encoded_id(segment)
+        };
+        is_valid.then_some(())?;
+        pattern = after;
+        path = rest;
+    }
+    matches(pattern, path).then_some(())
+}
+
+/// A final `*` matches any text.
+pub(super) fn matches(pattern: &str, text: &str) -> bool {
+    pattern
+        .strip_suffix('*')
+        .map_or(text == pattern, |prefix| text.starts_with(prefix))
+}
 
 const fn row(methods: Methods, path: &'static str, class: Class) -> Row {
     Row {

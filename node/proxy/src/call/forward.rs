@@ -463,7 +463,9 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
         let version = prepared.located.version;
         let stream = stream.ok_or(Fault::Internal)?;
         let introduced = IdentityValues::of(&prepared.caller, &prepared.terms, version, &cx.region);
+        let limits_routes = prepared.terms.limits_routes(&prepared.caller, version);
         let info = CallInfo {
+            limits_routes,
             session: prepared.located.id,
             identity_headers: self.call.connection.identity_headers(&introduced),
             forward_credentials: prepared
@@ -545,6 +547,10 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
             runs_model: self.call.route.class() == Some(Class::Run)
                 && prepared.terms.interfaces.is_openai(version),
             has_own_key,
+            must_upgrade: limits_routes
+                && self.call.upgrade().is_some()
+                && self.call.route.is_open(true)
+                && !self.call.route.is_open(false),
             keeps_errors: matches!(&prepared.located.backend, Backend::Stateless(assignment) if assignment.may_fail_over()),
             reads_tokens,
             reads_model: !prepared.has_model,

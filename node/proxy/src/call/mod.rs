@@ -58,7 +58,7 @@ use exchange::responder::Responder;
 use exchange::upgrade::Upgrade;
 use exchange::{End, Exchange};
 use forwarded_head::Arrival;
-use http::Request;
+use http::{Method, Request};
 use in_flight::Registration;
 use pontoon_auth::Caller;
 use pontoon_health::Ending;
@@ -105,6 +105,11 @@ impl<J: SessionService> Call<'_, J> {
 
     fn is_websocket(&self) -> bool {
         self.upgrade().is_some_and(Upgrade::is_websocket)
+    }
+
+    /// Whether it only opens, finds or ends a session, and reaches no worker (C-ABS).
+    fn is_absorbed(&self) -> bool {
+        self.head.absorb && matches!(self.parts.method, Method::POST | Method::DELETE)
     }
 
     /// The version that the call names. The headers of a caller without a credential choose none (C-PUB-3).

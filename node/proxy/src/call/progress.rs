@@ -11,7 +11,7 @@ use super::wasted_calls::WastedCalls;
 use super::{Call, budget};
 use crate::telemetry::access_log::AccessLog;
 use http::header::{CACHE_CONTROL, HeaderValue, ORIGIN, WWW_AUTHENTICATE};
-use pontoon_auth::{Caller, EXPIRED_KEY, Rejected};
+use pontoon_auth::{Caller, Rejected};
 use pontoon_health::Ending;
 use pontoon_net::random;
 use pontoon_proto::fault::{Blame, Fault};
@@ -185,6 +185,7 @@ impl<'a> Progress<'a> {
         format.detail = match &error.reason {
             Reason::Public(reason) => Some(*reason),
             Reason::Detail(detail) => Some(&**detail),
+            Reason::Both(both) => Some(&*both.1),
             Reason::ExpiredKey => Some("the key has expired"),
             // SDKs show only the message.
             Reason::Timeout(reason)
@@ -195,14 +196,7 @@ impl<'a> Progress<'a> {
             _ => explanation.as_deref(),
         };
         let mut response = fault::render(error.fault, &format, extras);
-        if let Reason::Logged(reason) | Reason::Public(reason) | Reason::Timeout(reason) =
-            error.reason
-        {
-            self.log.reason = Some(reason);
-        }
-        if let Reason::ExpiredKey = error.reason {
-            self.log.reason = Some(EXPIRED_KEY);
-        }
+        self.log.reason = error.reason.logged().or(self.log.reason);
         if self.error_body == ErrorBody::Json {
             call_id::add(response.headers_mut(), self.log);
         }

@@ -42,8 +42,22 @@ pub(crate) enum Reason {
     ExpiredKey,
     /// Only for the message, because it may have the client's text.
     Detail(Box<str>),
+    /// One for the log, and one for the message.
+    Both(Box<(&'static str, String)>),
     /// Why the call got no slot: for the log, and a header (C-QUE-3).
     Timeout(&'static str),
+}
+
+impl Reason {
+    /// The reason for the log, which never has the client's text.
+    pub(crate) fn logged(&self) -> Option<&'static str> {
+        match self {
+            Self::Logged(reason) | Self::Public(reason) | Self::Timeout(reason) => Some(reason),
+            Self::Both(both) => Some(both.0),
+            Self::ExpiredKey => Some(EXPIRED_KEY),
+            Self::None | Self::Detail(_) => None,
+        }
+    }
 }
 
 impl CallError {

@@ -24,7 +24,7 @@ use super::select::selection::Selection;
 use super::stop::{CallError, Reason, Stop};
 use crate::telemetry::access_log::AccessLog;
 use bytes::Bytes;
-use http::{HeaderValue, Method, Response};
+use http::{HeaderValue, Response};
 use keepalive::Keepalive;
 use locate::{Backend, Located, Lookup};
 use pontoon_proto::fault::Fault;
@@ -59,7 +59,7 @@ pub(super) async fn acquire<J: SessionService>(
     apply(call, &mut lookup.request, terms, narrowed, body);
     log_model(call, progress.log, &lookup.request, terms, narrowed, body);
     let is_stateless = lookup.choose_stateless(&call.parts.headers);
-    if call.head.absorb && matches!(call.parts.method, Method::POST | Method::DELETE) {
+    if call.is_absorbed() {
         return Err(Box::pin(absorb(call, &mut lookup, terms, is_stateless, progress.log)).await);
     }
     progress.log.admitted_at = Some(since);

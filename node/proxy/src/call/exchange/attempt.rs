@@ -14,6 +14,8 @@ pub(crate) struct Handling {
     pub(crate) runs_model: bool,
     /// The request has the client's own credential for the server.
     pub(crate) has_own_key: bool,
+    /// The caller may use the path only as a WebSocket. A server that ignores the upgrade would respond as to a `GET`.
+    pub(crate) must_upgrade: bool,
     /// An error response fails the attempt, and is kept in case no other worker does better.
     pub(crate) keeps_errors: bool,
     /// The response's token counts are read.

@@ -178,6 +178,9 @@ impl Exchange {
             HeadersOutcome::Client(reason) => return self.cancel(reason),
             HeadersOutcome::Worker(failure) => return self.failed_before_head(failure),
         };
+        if self.attempt.handling.must_upgrade && answer.status().is_success() {
+            return End::Unsendable(Fault::NotAuthorized);
+        }
         let switched = (answer.status() == StatusCode::SWITCHING_PROTOCOLS)
             .then(|| hyper::upgrade::on(&mut answer));
         let (parts, body) = answer.into_parts();

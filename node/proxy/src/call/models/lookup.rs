@@ -427,6 +427,7 @@ impl<J: SessionService> WorkerLookup<'_, J> {
             session: RequestId::from_random(random::bytes()),
             identity_headers: self.call.connection.identity_headers(&introduced),
             forward_credentials: candidate.terms.forwards_credentials(caller.tenant, version),
+            limits_routes: candidate.terms.limits_routes(caller, version),
             client: cx.forwards_address.then_some(origin),
             tls: origin.tls,
             waited: Duration::ZERO,

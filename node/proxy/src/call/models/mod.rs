@@ -115,7 +115,8 @@ pub(super) async fn narrow<J: SessionService>(
             ))
             .await? {},
         }
-        if workers != ByWorkers::Any {
+        // An absorbed call may have any path, so it must not make the node ask the workers.
+        if workers != ByWorkers::Any && !call.is_absorbed() {
             narrowed = Box::pin(narrower.by_workers(narrowed, workers)).await?;
         }
     }

@@ -37,6 +37,8 @@ pub(crate) struct CallInfo<'a> {
     pub identity_headers: Arc<IdentityHeaders>,
     /// Whether credentials reach the worker.
     pub forward_credentials: bool,
+    /// Whether the caller may use only certain routes, so that no header may name another one.
+    pub limits_routes: bool,
     /// The client, if its address is forwarded to the worker (C-FWD-9).
     pub client: Option<Origin>,
     /// Whether the client uses TLS.
@@ -188,7 +190,9 @@ fn headers(said: &HeaderMap, call_info: &CallInfo<'_>) -> HeaderMap {
         "authorization" if is_authorization && !call_info.forward_credentials => true,
         // Some clients send their key in several headers.
         text if secret.is_some_and(|secret| last_resort::is_in_header(secret, text, value)) => true,
-        text => is_ours(text) || is_hop_by_hop(name),
+        text => {
+            is_ours(text) || is_hop_by_hop(name) || call_info.limits_routes && overrides_route(text)
+        }
     };
     let added = OURS + call_info.client.map_or(0, |_| FORWARDED);
     let mut headers = without(said, is_removed, added);
@@ -207,6 +211,19 @@ fn headers(said: &HeaderMap, call_info: &CallInfo<'_>) -> HeaderMap {
     }
     offer_protocols(&mut headers, call_info.forward_credentials);
     headers
+}
+
+/// Whether some servers and frameworks replace the method or the path with this header.
+fn overrides_route(name: &str) -> bool {
+    name.starts_with('x')
+        && matches!(
+            &*super::headers::with_hyphens(name),
+            "x-http-method-override"
+                | "x-http-method"
+                | "x-method-override"
+                | "x-original-url"
+                | "x-rewrite-url"
+        )
 }
 
 /// Whether the call's credential is in `authorization`. Otherwise that header is the worker's.
@@ -357,6 +374,7 @@ mod tests {
             session: ID.parse().unwrap(),
             identity_headers: Arc::new(IdentityHeaders::new(&introduced())),
             forward_credentials: false,
+            limits_routes: false,
             client: None,
             tls: false,
             waited: Duration::ZERO,

@@ -63,6 +63,12 @@ impl CallSettings {
             && !self.forwards_credentials(self.function.tenant, version)
     }
 
+    /// Whether the caller may use only certain methods and paths on a version.
+    pub(crate) fn limits_routes(&self, caller: &Caller, version: VersionId) -> bool {
+        !caller.rules().is_empty()
+            || !caller.manages(self.function.tenant) && self.interfaces.is_openai(version)
+    }
+
     /// Whether a version receives its callers' credentials. A guest's key is never forwarded to another tenant's worker.
     pub(crate) fn forwards_credentials(&self, caller: TenantId, version: VersionId) -> bool {
         let policy = self.versions.iter().find(|known| known.id == version);

@@ -1,18 +1,18 @@
-//! Checks a request against its key's allowlist of HTTP methods and paths (C-KEY-8). Pure.
+//! Checks a request against its key's rules (C-KEY-8), and against the routes that are open without `--manage` (C-TOK-5).
 
+use crate::call::Call;
+use crate::call::stop::{CallError, Reason};
 use http::header::CONTENT_LENGTH;
 use http::{Method, request};
-use pontoon_llm::Route;
-use pontoon_raft::catalog::{INFERENCE, rule_covers};
+use pontoon_auth::Caller;
+use pontoon_llm::{is_normal_target, loads_model};
+use pontoon_net::text::shell_word;
+use pontoon_proto::fault::Fault;
+use pontoon_proto::id::TenantId;
+use pontoon_raft::catalog::{INFERENCE, rule_covers, validate_rules};
+use pontoon_scheduler::SessionService;
 
-/// Headers with which some servers and frameworks replace the method or the path.
-const OVERRIDES: [&str; 5] = [
-    "x-http-method-override",
-    "x-http-method",
-    "x-method-override",
-    "x-original-url",
-    "x-rewrite-url",
-];
+const NOT_OPEN: &str = "this is no known inference route, so it needs a key or trust of the function's tenant with --manage";
 
 /// The versions on which a key may send a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,24 +21,74 @@ pub(super) enum Scope {
     Openai,
 }
 
-/// Returns the reason for a rejection.
-pub(super) fn scope(
-    rules: &[String],
-    request: &request::Parts,
-    route: Route<'_>,
-    absorbs: bool,
-) -> Result<Scope, &'static str> {
-    let allows_inference = || rules.iter().any(|rule| rule == INFERENCE) && !route.is_for_owner();
+/// Applies the rules of the caller's key.
+pub(super) fn scope<J: SessionService>(
+    call: &Call<'_, J>,
+    caller: &Caller,
+) -> Result<Scope, CallError> {
+    let rules = caller.rules();
     let by_path = match rules {
-        [] => Ok(()),
-        [only] if only == INFERENCE => {
-            Err("the key allows only inference, and this route manages the server")
-        }
-        _ => check(rules, request, absorbs),
+        [] => return Ok(Scope::All),
+        [only] if only == INFERENCE => Err(NOT_OPEN),
+        _ => check(rules, call.parts, call.head.absorb),
     };
-    by_path
-        .map(|()| Scope::All)
-        .or_else(|reason| allows_inference().then_some(Scope::Openai).ok_or(reason))
+    match by_path {
+        Ok(()) => Ok(Scope::All),
+        Err(reason) if !rules.iter().any(|rule| rule == INFERENCE) => Err(CallError::because(
+            Fault::NotAuthorized,
+            Reason::Public(reason),
+        )),
+        Err(_) if is_open(call) => Ok(Scope::Openai),
+        Err(_) => Err(not_open(call.parts, caller.key().is_some())),
+    }
+}
+
+/// Checks a request to a version with `--api openai` of the tenant `owner`. Returns whether only `--manage` allows it.
+pub(super) fn on_openai<J: SessionService>(
+    call: &Call<'_, J>,
+    caller: &Caller,
+    owner: TenantId,
+) -> Result<bool, CallError> {
+    let is_own_key = caller.tenant == owner && caller.key().is_some();
+    let has_exact_rule = || {
+        let rule = exact_rule(call.parts);
+        is_own_key && rule.is_some_and(|rule| caller.rules().contains(&rule))
+    };
+    if is_open(call) || has_exact_rule() {
+        Ok(false)
+    } else if caller.manages(owner) {
+        Ok(true)
+    } else {
+        Err(not_open(call.parts, is_own_key && !caller.is_stranger()))
+    }
+}
+
+fn is_open<J: SessionService>(call: &Call<'_, J>) -> bool {
+    call.is_absorbed() || call.route.is_open(call.upgrade().is_some())
+}
+
+/// The rule without `*` that opens a request's route, if there can be one.
+fn exact_rule(request: &request::Parts) -> Option<String> {
+    let rules = [format!("{} {}", method(request), request.uri.path())];
+    let is_valid = is_normal_target(&request.uri)
+        && !loads_model(&request.uri)
+        && validate_rules(&rules).is_ok();
+    let [rule] = rules;
+    (is_valid && !rule.contains('*')).then_some(rule)
+}
+
+fn not_open(request: &request::Parts, names_rule: bool) -> CallError {
+    let reason = match exact_rule(request).filter(|_| names_rule) {
+        Some(rule) => {
+            let message = format!(
+                "{NOT_OPEN}, or a key with --allow inference --allow {}",
+                shell_word(&rule)
+            );
+            Reason::Both(Box::new((NOT_OPEN, message)))
+        }
+        None => Reason::Public(NOT_OPEN),
+    };
+    CallError::because(Fault::NotAuthorized, reason)
 }
 
 /// Whether a rule covers a request, without any exception.
@@ -47,32 +97,25 @@ pub(in crate::call) fn matches(rules: &[String], request: &request::Parts) -> bo
 }
 
 fn check(rules: &[String], request: &request::Parts, absorbs: bool) -> Result<(), &'static str> {
-    let path = request.uri.path();
-    let is_override = |name: &str| OVERRIDES.contains(&&*name.replace(['_', '.'], "-"));
-    let query = request.uri.query().unwrap_or_default();
-    if !is_normal(path)
-        || request
-            .headers
-            .keys()
-            .any(|name| is_override(name.as_str()))
-        || form_urlencoded::parse(query.as_bytes()).any(|(name, _)| name == "_method")
-    {
+    if !is_normal_target(&request.uri) {
         return Err(
             "the key is limited to methods and paths, and a server might read another one in this request",
         );
     }
-    // A WebSocket over HTTP/2 reaches its worker as a `GET`.
-    let is_websocket = request.method == Method::CONNECT;
-    let method = if is_websocket {
-        "GET"
-    } else {
-        request.method.as_str()
-    };
-    let is_covered =
-        absorbs && only_opens(request) || rules.iter().any(|rule| rule_covers(rule, method, path));
+    let covers = |rule: &String| rule_covers(rule, method(request), request.uri.path());
+    let is_covered = absorbs && only_opens(request) || rules.iter().any(covers);
     is_covered
         .then_some(())
         .ok_or("the key does not allow this method and path")
+}
+
+/// A WebSocket over HTTP/2 reaches its worker as a `GET`.
+fn method(request: &request::Parts) -> &str {
+    if request.method == Method::CONNECT {
+        "GET"
+    } else {
+        request.method.as_str()
+    }
 }
 
 /// Whether an absorbed call only opens or resumes a session, as any allowed call does. A body or a query could name a model or an
@@ -89,24 +132,12 @@ fn only_opens(request: &request::Parts) -> bool {
             .is_some_and(|length| length == "0")
 }
 
-/// Whether every server splits a path into the same segments, and removes none of them.
-fn is_normal(path: &str) -> bool {
-    let is_plain = |segment: &str| {
-        let decoded = percent_encoding::percent_decode_str(segment).decode_utf8();
-        decoded.is_ok_and(|decoded| {
-            !decoded.contains(|c: char| c.is_control() || "/\\;%?#".contains(c))
-                && (decoded.is_empty() || !decoded.chars().all(|c| c == '.' || c.is_whitespace()))
-        })
-    };
-    path.starts_with('/') && !path.contains("//") && path.split('/').all(is_plain)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn is_allowed(path: &str, header: &str) -> bool {
-        let request = http::Request::post(path).header(header, "DELETE");
+    fn is_allowed(path: &str) -> bool {
+        let request = http::Request::post(path);
         let (parts, ()) = request.body(()).unwrap().into_parts();
         check(&["POST /v1/chat/*".to_owned()], &parts, false).is_ok()
     }
@@ -138,7 +169,7 @@ mod tests {
     #[test]
     fn c_key_8_paths_that_servers_normalize_are_rejected() {
         for rest in ["completions", "a%20b/", "v1.2", "%C3%A9", "a?b=/../c"] {
-            assert!(is_allowed(&format!("/v1/chat/{rest}"), "x"), "{rest}");
+            assert!(is_allowed(&format!("/v1/chat/{rest}")), "{rest}");
         }
         for rest in [
             "../../api/pull",
@@ -157,10 +188,7 @@ mod tests {
             "x%",
             "x?%5Fmethod=DELETE",
         ] {
-            assert!(!is_allowed(&format!("/v1/chat/{rest}"), "x"), "{rest}");
-        }
-        for header in ["x-http-method-override", "x_original_url"] {
-            assert!(!is_allowed("/v1/chat/completions", header), "{header}");
+            assert!(!is_allowed(&format!("/v1/chat/{rest}")), "{rest}");
         }
     }
 }

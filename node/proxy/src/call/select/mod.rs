@@ -122,12 +122,7 @@ pub(super) async fn authorize<J: SessionService>(
     if destination == Ok(Destination::Mint) {
         return Ok(Selected::Mint);
     }
-    let rules = caller
-        .billed_key()
-        .and_then(|key| catalog.key(key))
-        .map_or(&[][..], |key| &key.allow);
-    let scope = allow::scope(rules, call.parts, call.route, head.absorb)
-        .map_err(|reason| CallError::because(Fault::NotAuthorized, Reason::Public(reason)))?;
+    let scope = allow::scope(call, caller)?;
     let destination = destination?;
     let is_by_content = destination == Destination::Content;
     if is_by_content && body.fields().is_none() {
@@ -295,21 +290,8 @@ async fn check_target<J: SessionService>(
     if caller.is_stranger() && terms.interfaces.any_openai() && call.route.may_list_models() {
         return deny("callers without a credential get no list of models");
     }
-    let is_guest = caller.tenant != terms.function.tenant;
-    if (is_guest || !caller.may_manage)
-        && terms.interfaces.any_openai()
-        && call.route.is_for_owner()
-    {
-        if is_guest || caller.session_token().is_some() {
-            return deny(
-                "session tokens and guests can't use the worker's management routes, or list its objects",
-            );
-        }
-        let reason = "this route manages the server or lists all users' objects, which needs a key or trust with --manage";
-        return Err(CallError::because(
-            Fault::NotAuthorized,
-            Reason::Public(reason),
-        ));
+    if terms.interfaces.any_openai() {
+        allow::on_openai(call, caller, terms.function.tenant)?;
     }
     Ok(())
 }
