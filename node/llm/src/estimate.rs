@@ -1,6 +1,8 @@
 //! Estimates the tokens of a request or a response from its JSON, for a server that reports none (C-USR-4). Pure.
 //!
-//! It reads each byte once, and keeps none. The weights are in hundredths of a token, and were fitted to the tokenizers of common models.
+//! It reads each byte once, and keeps only the first few of each generated text. The weights are in hundredths of a token, and were fitted to the tokenizers of common models.
+
+use super::repeats::{Output, START};
 
 /// The weights of the first letter of a word, of each letter after [`SHORT_WORD`], of a digit, and of any other visible ASCII character.
 const WORD: u64 = 100;
@@ -74,6 +76,9 @@ struct Text {
     is_prompt: bool,
     /// Its last bytes.
     end: u64,
+    /// Its first bytes and their number, if it was generated.
+    start: [u8; START],
+    start_length: usize,
 }
 
 /// The estimate of one body.
@@ -86,7 +91,9 @@ pub struct Estimator {
     is_text_key: bool,
     /// A colon has followed it.
     is_text: bool,
+    /// The weight of a request.
     weight: u64,
+    output: Output,
 }
 
 /// The weight of a character that is no letter of ASCII.
@@ -179,6 +186,19 @@ impl Text {
         self.skip(data);
     }
 
+    fn extend_start(&mut self, data: &[u8]) {
+        let length = data.len().min(START - self.start_length);
+        self.start[self.start_length..][..length].copy_from_slice(&data[..length]);
+        self.start_length += length;
+    }
+
+    fn add_to(self, output: &mut Output) {
+        output.add(
+            (self.start_length == START).then_some(self.start),
+            self.total(),
+        );
+    }
+
     /// Keeps only the end of characters that don't count.
     fn skip(&mut self, data: &[u8]) {
         for byte in &data[data.len().saturating_sub(8)..] {
@@ -243,7 +263,11 @@ impl Estimator {
                 match (self.is_response, self.is_text) {
                     (true, false) => self.text.skip(plain),
                     (false, true) => self.text.add_prompt(plain),
-                    _ => self.text.add_all(plain),
+                    (false, false) => self.text.add_all(plain),
+                    (true, true) => {
+                        self.text.extend_start(plain);
+                        self.text.add_all(plain);
+                    }
                 }
                 continue;
             }
@@ -288,13 +312,18 @@ impl Estimator {
     }
 
     fn add(&mut self, character: u32) -> Place {
+        self.text.extend_start(&character.to_le_bytes()[..2]);
         self.text.add(character);
         Place::String
     }
 
     fn end_string(&mut self) -> Place {
-        self.weight += self.open_weight();
         let text = std::mem::take(&mut self.text);
+        if !self.is_response {
+            self.weight += text.total();
+        } else if self.is_text {
+            text.add_to(&mut self.output);
+        }
         let keys: &[&[u8]] = if self.is_response {
             &OUTPUT_KEYS
         } else {
@@ -305,13 +334,16 @@ impl Estimator {
         Place::Outside
     }
 
-    fn open_weight(&self) -> u64 {
-        self.text.total() * u64::from(!self.is_response || self.is_text)
-    }
-
     /// The tokens so far.
     pub fn tokens(&self) -> u64 {
-        (self.weight + self.open_weight()).div_ceil(TOKEN)
+        if !self.is_response {
+            return (self.weight + self.text.total()).div_ceil(TOKEN);
+        }
+        let mut output = self.output.clone();
+        if self.is_text {
+            self.text.add_to(&mut output);
+        }
+        output.total().div_ceil(TOKEN)
     }
 }
 
@@ -383,7 +415,36 @@ mod tests {
         assert!((110..130).contains(&estimate(Estimator::of_response(), &whole.to_string())));
     }
 
+    /// The words of item `item`, one token each.
+    fn words(item: usize, count: usize) -> Vec<String> {
+        let letter = |number: usize| char::from(b'a' + (number % 26) as u8);
+        Vec::from_iter(
+            (0..count).map(|at| format!(" {}{}{}", letter(item), letter(at), letter(at / 26))),
+        )
+    }
+
     proptest! {
+        /// Proves C-USR-4b.
+        #[test]
+        fn c_usr_4_repeated_text_counts_once(sizes in prop::collection::vec(12..400_usize, 1..5), step in 1..60_usize, style in 0..3) {
+            let items = Vec::from_iter(sizes.iter().enumerate().map(|(item, count)| words(item, *count)));
+            let event = |key: &str, words: &[String]| format!("data: {}\n\n", json!({key: words.concat()}));
+            let pieces = |step| String::from_iter(items.iter().flat_map(|item| item.chunks(step)).map(|piece| event("delta", piece)));
+            let stream = match style {
+                0 => pieces(step),
+                // Each item is closed three times, and is in the final event.
+                1 => pieces(1) + &String::from_iter(items.iter().map(|item| event("text", item).repeat(4))),
+                // The items grow concurrently, and each event has all text of one.
+                _ => String::from_iter((step..400 + step).step_by(step).flat_map(|end| {
+                    let growing = items.iter().filter(move |item| end < item.len() + step);
+                    growing.map(move |item| event("text", &item[..end.min(item.len())]))
+                })),
+            };
+            let generated = sizes.iter().sum::<usize>() as u64;
+            let counted = estimate(Estimator::of_response(), &stream);
+            prop_assert!((generated * 9 / 10..=generated).contains(&counted), "{counted} for {generated}");
+        }
+
         /// A prompt has a loop of its own. Under another key, short words have the same weights.
         #[test]
         fn a_prompt_counts_like_other_text(words in prop::collection::vec(".{0,12}", 0..40)) {

@@ -16,6 +16,7 @@ mod object;
 mod prefix;
 mod progress;
 mod prompt;
+mod repeats;
 mod route;
 mod table;
 mod tokens;

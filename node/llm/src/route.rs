@@ -155,6 +155,14 @@ impl<'a> Route<'a> {
         access::is_open(method, &self.request.uri)
     }
 
+    /// False if the table says that the route runs no model.
+    pub fn may_run_model(self) -> bool {
+        let row = self
+            .row
+            .or_else(|| access::open_row(&self.request.method, self.request.uri.path()));
+        row.is_none_or(|row| row.class == Class::Run && row.takes_slot)
+    }
+
     /// Whether the request only reads, or deletes a stored object.
     pub fn runs_nothing(self) -> bool {
         match self.request.method {

@@ -1,5 +1,6 @@
 //! Charges a limited user's budget for a call's tokens, and tells the client what is left (C-USR).
 
+use super::exchange::attempt::Metering;
 use super::exchange::{End, Exchange};
 use super::in_flight::Registration;
 use super::rewrite::cors;
@@ -29,11 +30,8 @@ pub(super) fn charge(
     ending: &Ending,
     log: &mut AccessLog,
 ) {
-    let Some(budget) = log
-        .budget
-        .take()
-        .filter(|_| exchange.attempt.handling.is_metered)
-    else {
+    let metering = exchange.attempt.handling.metering;
+    let Some(budget) = log.budget.take().filter(|_| metering.is_some()) else {
         return;
     };
     let facts = exchange.facts();
@@ -44,8 +42,11 @@ pub(super) fn charge(
         _ => !facts.is_client_gone,
     };
     let reported = exchange.report().and_then(|report| report.tokens);
-    if reported.is_none() && exchange.attempt.handling.runs_model && !is_error {
-        log.estimated_tokens = exchange.estimated_tokens();
+    if reported.is_none() && !is_error {
+        let [input, output] = exchange.estimated_tokens();
+        let is_stopped = !matches!(ending, Ending::Forwarded(End::Whole(_)));
+        let is_input_free = is_stopped && metering == Some(Metering::LaterTurn);
+        log.estimated_tokens = output + if is_input_free { 0 } else { input };
     }
     let tokens = reported.map_or(log.estimated_tokens, |tokens| {
         tokens

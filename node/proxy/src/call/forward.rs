@@ -6,7 +6,7 @@ use super::acquire::wanted::{self, EndCondition};
 use super::authenticate::Identity;
 use super::body::Body;
 use super::connection::Joining;
-use super::exchange::attempt::Handling;
+use super::exchange::attempt::{Handling, Metering};
 use super::exchange::responder::Responder;
 use super::exchange::{End, Exchange};
 use super::in_flight::{Claim, Phase};
@@ -66,6 +66,7 @@ pub(super) struct Prepared<M: SessionHandle> {
     pub(super) is_openai_only: bool,
     is_buffered: bool,
     has_model: bool,
+    is_later_turn: bool,
     _pull: Option<Pull>,
     /// The workers that make the same change.
     pub(super) others: Vec<Candidate>,
@@ -90,6 +91,10 @@ impl<M: SessionHandle> Prepared<M> {
             is_openai_only: selection.is_openai_only,
             is_buffered: body.fields().is_some(),
             has_model: body.model().is_some(),
+            is_later_turn: body
+                .fields()
+                .and_then(|fields| fields.prompt)
+                .is_some_and(|prompt| prompt.has_output),
             _pull: narrowed.pull,
             others: narrowed.others,
         }
@@ -554,7 +559,13 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
             keeps_errors: matches!(&prepared.located.backend, Backend::Stateless(assignment) if assignment.may_fail_over()),
             reads_tokens,
             reads_model: !prepared.has_model,
-            is_metered,
+            metering: is_metered.then(|| {
+                match (self.call.route.may_run_model(), prepared.is_later_turn) {
+                    (false, _) => Metering::Free,
+                    (true, false) => Metering::Estimate,
+                    (true, true) => Metering::LaterTurn,
+                }
+            }),
             web,
             web_origin: web_origin.cloned().map(Box::new),
         };

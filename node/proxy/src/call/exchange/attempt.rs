@@ -22,12 +22,30 @@ pub(crate) struct Handling {
     pub(crate) reads_tokens: bool,
     /// Its model is read too, because the request's is unknown.
     pub(crate) reads_model: bool,
-    /// The tokens count against a budget, so they are estimated too.
-    pub(crate) is_metered: bool,
+    /// Set if the tokens count against a budget.
+    pub(crate) metering: Option<Metering>,
     /// Set if the call is translated from gRPC-Web to gRPC.
     pub(crate) web: Option<GrpcWeb>,
     /// The origin of the page that made such a call.
     pub(crate) web_origin: Option<Box<HeaderValue>>,
+}
+
+/// The cost of a call whose server reports no counts (C-USR-4).
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Metering {
+    /// None, because its route runs no model.
+    Free,
+    /// An estimate of its input and its output.
+    Estimate,
+    /// The same, but only its output if it is stopped. The server has probably cached the input of a conversation's later turn.
+    LaterTurn,
+}
+
+impl Handling {
+    pub(super) fn estimates(&self) -> bool {
+        self.metering
+            .is_some_and(|metering| metering != Metering::Free)
+    }
 }
 
 #[derive(Default)]

@@ -380,7 +380,7 @@ impl Exchange {
         self.attempt.has_error_status = !status.is_success();
         let estimator = tokens
             .as_ref()
-            .filter(|reader| self.attempt.handling.is_metered && reader.is_readable())
+            .filter(|reader| self.attempt.handling.estimates() && reader.is_readable())
             .map(|_| {
                 let mut estimator = Box::new(Estimator::of_response());
                 estimator.observe(&read);
@@ -461,7 +461,7 @@ impl Exchange {
         up.estimator = self
             .attempt
             .handling
-            .is_metered
+            .estimates()
             .then(|| Box::new(Estimator::of_request()));
         Ok(())
     }

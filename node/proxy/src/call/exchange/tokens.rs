@@ -11,12 +11,11 @@ impl Exchange {
         Some(down.tokens.as_mut()?.finish(is_whole))
     }
 
-    /// The estimate for a metered request and its response.
-    pub(crate) fn estimated_tokens(&self) -> u64 {
-        let flows = self.up.iter().chain(&self.down);
-        flows
-            .filter_map(|flow| flow.estimator.as_ref())
-            .map(|estimator| estimator.tokens())
-            .sum()
+    /// The estimates for a metered request and for its response.
+    pub(crate) fn estimated_tokens(&self) -> [u64; 2] {
+        [&self.up, &self.down].map(|flow| {
+            let estimator = flow.as_ref().and_then(|flow| flow.estimator.as_ref());
+            estimator.map_or(0, |estimator| estimator.tokens())
+        })
     }
 }

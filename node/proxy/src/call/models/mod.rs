@@ -85,7 +85,8 @@ pub(super) fn needs_body<J: SessionService>(
     body: &Body,
 ) -> Option<Limits> {
     plan::needs_body(facts(call, &selection.terms, body)?, || {
-        has_choice(call, selection, &selection.terms.versions)
+        // A budget must know whether it is a later turn.
+        selection.terms.has_user_limits || has_choice(call, selection, &selection.terms.versions)
     })
 }
 

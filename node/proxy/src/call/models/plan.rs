@@ -129,8 +129,8 @@ pub(super) enum Uses {
     Unknown,
 }
 
-/// Whether an unread body decides about the worker. `has_choice` is whether there are several.
-pub(super) fn needs_body(facts: Facts<'_>, has_choice: impl FnOnce() -> bool) -> Option<Limits> {
+/// Whether an unread body decides about the worker or the cost. `may_matter` is whether its conversation or its file can.
+pub(super) fn needs_body(facts: Facts<'_>, may_matter: impl FnOnce() -> bool) -> Option<Limits> {
     let Facts {
         request,
         route,
@@ -162,7 +162,7 @@ pub(super) fn needs_body(facts: Facts<'_>, has_choice: impl FnOnce() -> bool) ->
     }
     let prefers_a_worker =
         has_body && matches!(subject, Subject::Conversation | Subject::InputFile);
-    (prefers_a_worker && has_choice() && !body::is_compressed(request) && length() <= BODY_MAX)
+    (prefers_a_worker && may_matter() && !body::is_compressed(request) && length() <= BODY_MAX)
         .then_some(Limits::Stream)
 }
 
