@@ -17,7 +17,7 @@ mod subject;
 pub use identity::{Caller, KeyValidation, SessionScope, owner_id, user_name, validate_key};
 pub use key_uses::KeyUses;
 pub use nvcf::{Approval, Authority, Expiry, Settings as AuthoritySettings};
-pub use oidc::{Claims, Signer, Tokens, public_keys, reach as reach_issuer};
+pub use oidc::{Claims, INSUFFICIENT_SCOPE, Signer, Tokens, public_keys, reach as reach_issuer};
 pub use recent::{Hash, Recent};
 pub use rejected::{EXPIRED_KEY, Holder, Rejected};
 pub use session_token::{

@@ -2,7 +2,8 @@
 
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{KeyId, TenantId};
-use pontoon_raft::catalog::command::{Key, KeyKind};
+use pontoon_raft::catalog::command::{Key, KeyKind, Trust};
+use std::sync::Arc;
 
 /// The reason for an expired key, which its holder may know.
 pub const EXPIRED_KEY: &str = "expired key";
@@ -16,6 +17,8 @@ pub struct Rejected {
     pub reason: Option<&'static str>,
     /// Set if the credential is genuine, so that operators can see whose calls are rejected.
     pub holder: Option<Box<Holder>>,
+    /// Set if the token lacks only scopes of this trust.
+    pub lacks_scopes_of: Option<Arc<Trust>>,
 }
 
 /// The holder of a known key, or of a token with a valid signature.
@@ -72,6 +75,7 @@ impl From<Fault> for Rejected {
             fault,
             reason: None,
             holder: None,
+            lacks_scopes_of: None,
         }
     }
 }

@@ -83,7 +83,16 @@ pub(super) async fn key(
         )),
         [only] => Ok(only.id.clone()),
         _ => {
-            let shown = Vec::from_iter(all.iter().map(|key| format!("{} ({})", key.id, key.kind)));
+            let tenants = into_reply(
+                api,
+                pages::tenants(client, pb::ListTenantsRequest::default()).await,
+            )?;
+            let describe = |key: &pb::Key| match tenants.iter().find(|one| one.id == key.tenant_id)
+            {
+                Some(tenant) => format!("{} ({} key of tenant {})", key.id, key.kind, tenant.name),
+                None => format!("{} ({} key)", key.id, key.kind),
+            };
+            let shown = Vec::from_iter(all.iter().map(describe));
             Err(CommandError::new(
                 Code::Usage,
                 format!(

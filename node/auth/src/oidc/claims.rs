@@ -3,6 +3,7 @@
 
 use jsonwebtoken::dangerous;
 use pontoon_raft::catalog::command::Trust;
+use pontoon_raft::catalog::is_scope_claim;
 use serde_json::{Map, Value};
 
 /// Maximum number of audiences. Each costs a lookup in the catalog, and may cost a signature check.
@@ -16,6 +17,9 @@ const LOGOUT_EVENT: &str = "http://schemas.openid.net/event/backchannel-logout";
 
 /// Maximum length of a token, in bytes. Its parsed claims may take 70 times as much.
 const TOKEN_MAX: usize = 128 << 10;
+
+/// The reason for a token that lacks nothing but a scope.
+pub const INSUFFICIENT_SCOPE: &str = "the token lacks a scope that the trust requires: sign in again with the scopes in www-authenticate";
 
 /// The claims of a token. Nothing in them is verified.
 ///
@@ -70,20 +74,27 @@ impl Claims {
         if !trust.allows_subject(self.subject()?) {
             return Err("sub matches no subject of the trust");
         }
-        let has_all = |all: Parsed| {
-            trust
-                .claims
-                .iter()
-                .all(|(name, value)| all.has(name, value))
-        };
-        if !trust.claims.is_empty() && !Parsed::of(&self.token).is_some_and(has_all) {
-            return Err("a claim that the trust requires is missing or has another value");
+        if trust.claims.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let all = Parsed::of(&self.token).unwrap_or_default();
+        let mut missing = trust
+            .claims
+            .iter()
+            .filter(|(name, value)| !all.has(name, value))
+            .peekable();
+        if missing.peek().is_none() {
+            Ok(())
+        } else if missing.all(|(name, _)| is_scope_claim(name)) {
+            Err(INSUFFICIENT_SCOPE)
+        } else {
+            Err("a claim that the trust requires is missing or has another value")
+        }
     }
 }
 
 /// All claims of a token.
+#[derive(Default)]
 struct Parsed(Map<String, Value>);
 
 impl Parsed {
@@ -115,21 +126,26 @@ impl Parsed {
         subject.ok_or("sub is missing, empty, longer than 256 bytes or not printable")
     }
 
-    /// Whether a claim is this value or a list that contains it. `scope` is a space-separated list (RFC 8693 4.2), as is `scp`,
-    /// its name at Entra ID.
+    /// Whether a claim is this value or a list that contains it. Scopes are separated by spaces, in both.
     fn has(&self, name: &str, wanted: &str) -> bool {
-        let is_wanted = |value: &Value| match value {
-            Value::String(text) if matches!(name, "scope" | "scp") => wanted
-                .split(' ')
-                .all(|wanted| !wanted.is_empty() && text.split(' ').any(|scope| scope == wanted)),
+        let values = match self.0.get(name) {
+            Some(Value::Array(values)) => &values[..],
+            value => value.map_or(&[][..], std::slice::from_ref),
+        };
+        if is_scope_claim(name) {
+            let granted = values
+                .iter()
+                .filter_map(Value::as_str)
+                .flat_map(|text| text.split(' '));
+            let mut scopes = wanted.split_whitespace().peekable();
+            return scopes.peek().is_some()
+                && scopes.all(|scope| granted.clone().any(|one| one == scope));
+        }
+        values.iter().any(|value| match value {
             Value::String(text) => text == wanted,
             Value::Bool(value) => wanted.parse() == Ok(*value),
             Value::Number(number) => number.to_string() == wanted,
             _ => false,
-        };
-        match self.0.get(name) {
-            Some(Value::Array(values)) => values.iter().any(is_wanted),
-            value => value.is_some_and(is_wanted),
-        }
+        })
     }
 }

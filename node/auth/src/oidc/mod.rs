@@ -9,7 +9,7 @@ mod provider;
 #[cfg(test)]
 mod tests;
 
-pub use claims::Claims;
+pub use claims::{Claims, INSUFFICIENT_SCOPE};
 pub use keys::public_keys;
 
 use super::recent::Recent;

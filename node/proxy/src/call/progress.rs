@@ -185,6 +185,7 @@ impl<'a> Progress<'a> {
         format.detail = match &error.reason {
             Reason::Public(reason) => Some(*reason),
             Reason::Detail(detail) => Some(&**detail),
+            Reason::LacksScopes(_) => error.reason.logged(),
             Reason::Both(both) => Some(&*both.1),
             Reason::ExpiredKey => Some("the key has expired"),
             // SDKs show only the message.
@@ -209,8 +210,10 @@ impl<'a> Progress<'a> {
         if let Some(budget) = &limits {
             budget::describe(response.headers_mut(), budget);
         }
-        if response.headers().contains_key(WWW_AUTHENTICATE) {
-            resource::challenge(call, response.headers_mut());
+        if let Reason::LacksScopes(trust) = &error.reason {
+            resource::challenge(call, Some(trust), response.headers_mut());
+        } else if response.headers().contains_key(WWW_AUTHENTICATE) {
+            resource::challenge(call, None, response.headers_mut());
         }
         link::explain_to_browser(call, &mut response);
         exchange.answer(response, None);

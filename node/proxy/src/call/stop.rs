@@ -2,9 +2,11 @@
 
 use bytes::Bytes;
 use http::Response;
-use pontoon_auth::{EXPIRED_KEY, Rejected};
+use pontoon_auth::{EXPIRED_KEY, INSUFFICIENT_SCOPE, Rejected};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::RequestId;
+use pontoon_raft::catalog::command::Trust;
+use std::sync::Arc;
 
 /// The reason why a call needs no further step.
 pub(crate) enum Stop {
@@ -40,6 +42,8 @@ pub(crate) enum Reason {
     Public(&'static str),
     /// For the log. The message says that the key has expired.
     ExpiredKey,
+    /// The token lacks only scopes of this trust, which the challenge names.
+    LacksScopes(Arc<Trust>),
     /// Only for the message, because it may have the client's text.
     Detail(Box<str>),
     /// One for the log, and one for the message.
@@ -55,6 +59,7 @@ impl Reason {
             Self::Logged(reason) | Self::Public(reason) | Self::Timeout(reason) => Some(reason),
             Self::Both(both) => Some(both.0),
             Self::ExpiredKey => Some(EXPIRED_KEY),
+            Self::LacksScopes(_) => Some(INSUFFICIENT_SCOPE),
             Self::None | Self::Detail(_) => None,
         }
     }
@@ -93,6 +98,7 @@ impl From<Fault> for CallError {
 impl From<Rejected> for CallError {
     fn from(rejected: Rejected) -> Self {
         let reason = match rejected.reason {
+            _ if let Some(trust) = rejected.lacks_scopes_of => Reason::LacksScopes(trust),
             Some(EXPIRED_KEY) => Reason::ExpiredKey,
             reason => reason.map_or(Reason::None, Reason::Logged),
         };

@@ -53,7 +53,7 @@ pub use limit::LIMITS_MAX;
 pub use models::{Claim, Model, ModelList, Models, base_name, is_model_name, list_has};
 pub use name_region::NameRegion;
 pub use public::public_hash;
-pub use resource::Resource;
+pub use resource::{Resource, is_scope_claim};
 pub use settings::Settings;
 pub use share::GUESTS_MAX;
 pub use trust::PARTIES_MAX;

@@ -1,7 +1,7 @@
 //! Finds the trusts whose audience is a URL, which OAuth calls a *protected resource* (C-MCP-1).
 
 use super::Catalog;
-use super::command::{SigningKeys, TrustedParty};
+use super::command::{SigningKeys, Trust, TrustedParty};
 
 /// A resource, and the issuers of its tokens.
 #[derive(Debug, PartialEq, Eq)]
@@ -56,6 +56,21 @@ pub(super) fn index_entry(party: &TrustedParty) -> Option<(String, TrustedParty)
     Some((location(origin.split_once("//")?.1, path), party.clone()))
 }
 
+/// Whether a claim is a list of scopes: `scope` (RFC 8693 4.2), or `scp`, its name at Okta and Entra ID.
+pub fn is_scope_claim(name: &str) -> bool {
+    matches!(name, "scope" | "scp")
+}
+
+impl Trust {
+    /// The scopes that a client must request, as far as a challenge may name them.
+    pub fn scopes(&self) -> impl Iterator<Item = &str> {
+        let claims = self.claims.iter().filter(|(name, _)| is_scope_claim(name));
+        claims
+            .flat_map(|(_, scopes)| scopes.split_whitespace())
+            .filter(|scope| is_quotable(scope) && *scope != "offline_access")
+    }
+}
+
 impl Catalog {
     /// The resource with exactly this address. A trust with stored signing keys has no issuer that a client could ask.
     pub fn resource_at(&self, authority: &str, path: &str) -> Option<Resource<'_>> {
@@ -84,12 +99,8 @@ impl Catalog {
             });
             if found.url == audience {
                 found.issuers.push(issuer);
-                for (name, scope) in &rules.claims {
-                    if name == "scope"
-                        && is_quotable(scope)
-                        && scope != "offline_access"
-                        && !found.scopes.contains(&&**scope)
-                    {
+                for scope in rules.scopes() {
+                    if !found.scopes.contains(&scope) {
                         found.scopes.push(scope);
                     }
                 }

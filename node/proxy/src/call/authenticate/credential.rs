@@ -8,7 +8,7 @@ use crate::call::context::Context;
 use pontoon_auth::Authority;
 use pontoon_auth::Unverified;
 use pontoon_auth::{Caller, KeyValidation};
-use pontoon_auth::{Claims, Holder, Rejected, Signer};
+use pontoon_auth::{Claims, Holder, INSUFFICIENT_SCOPE, Rejected, Signer};
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Head;
@@ -187,6 +187,12 @@ async fn by_token<J: SessionService>(
     if trusts.is_empty() && is_signed_by_issuer(cx, issuer, token).await {
         return outcome.map_err(|rejected| rejected.of(holder(None)));
     }
+    let hope = |rejected: &Rejected| {
+        (
+            rejected.fault == Fault::Unchecked,
+            rejected.lacks_scopes_of.is_some(),
+        )
+    };
     for (audience, trust) in trusts {
         let signer = Signer {
             issuer,
@@ -197,6 +203,10 @@ async fn by_token<J: SessionService>(
         let satisfied = claims.satisfy(&trust);
         let accepted = match (verified, satisfied) {
             (Ok(()), Ok(())) => Ok(()),
+            (Ok(()), Err(reason @ INSUFFICIENT_SCOPE)) => Err(Rejected {
+                lacks_scopes_of: Some(Arc::clone(&trust)),
+                ..Rejected::because(Fault::NotAuthorized, reason).of(holder(None))
+            }),
             (Ok(()), Err(reason)) => Err(Rejected::invalid(reason).of(holder(None))),
             (Err(rejected), _) if rejected.has_valid_signature() => {
                 Err(rejected.of(holder(satisfied.is_ok().then_some(trust.tenant))))
@@ -214,8 +224,12 @@ async fn by_token<J: SessionService>(
                 }
                 outcome = Ok(caller);
             }
-            // A trust that could not check the token may accept it on a retry.
-            Err(rejected) if matches!(&outcome, Err(before) if before.fault != Fault::Unchecked) => {
+            // The client learns of the rejection that it can most easily overcome: by a retry, or by requesting a scope.
+            Err(rejected)
+                if outcome
+                    .as_ref()
+                    .is_err_and(|before| hope(before) <= hope(&rejected)) =>
+            {
                 outcome = Err(rejected)
             }
             Err(_) => {}

@@ -73,10 +73,12 @@ pub(super) async fn authenticate<J: SessionService>(
 
 /// The response to a request without a valid credential.
 fn reject<J: SessionService>(call: &Call<'_, J>, rejected: Rejected) -> Stop {
-    if matches!(
+    let is_invalid = matches!(
         rejected.fault,
         Fault::NoCredential | Fault::InvalidCredential
-    ) && let Some(response) = resource::metadata(call)
+    );
+    if (is_invalid || rejected.lacks_scopes_of.is_some())
+        && let Some(response) = resource::metadata(call)
     {
         return Stop::Respond(Box::new(response));
     }

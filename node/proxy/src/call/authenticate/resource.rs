@@ -6,6 +6,7 @@ use bytes::Bytes;
 use http::header::WWW_AUTHENTICATE;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use pontoon_proto::key;
+use pontoon_raft::catalog::command::Trust;
 use pontoon_scheduler::SessionService;
 
 const WELL_KNOWN: &str = "/.well-known/oauth-protected-resource";
@@ -37,24 +38,35 @@ pub(super) fn metadata<J: SessionService>(call: &Call<'_, J>) -> Option<Response
     ))
 }
 
-/// Names the metadata in the headers of a 401, if the call's path belongs to a resource.
+/// Sets the challenge of a 401, or of the 403 for a token that lacks scopes of a trust (RFC 6750 3.1). It names the metadata if the
+/// call's path belongs to a resource.
 pub(in crate::call) fn challenge<J: SessionService>(
     call: &Call<'_, J>,
+    lacks_scopes_of: Option<&Trust>,
     headers: &mut HeaderMap,
-) -> Option<()> {
+) {
     let catalog = call.cx.catalog.state();
-    let resource = catalog.resource_above(
-        request_head::authority(call.parts).ok()?.as_str(),
-        call.parts.uri.path(),
-    )?;
-    let mut challenge = format!(
-        "Bearer resource_metadata=\"{}{WELL_KNOWN}{}\"",
-        resource.origin, resource.path
-    );
-    if !resource.scopes.is_empty() {
-        challenge += &format!(", scope=\"{}\"", resource.scopes.join(" "));
+    let resource = request_head::authority(call.parts)
+        .ok()
+        .and_then(|authority| catalog.resource_above(authority.as_str(), call.parts.uri.path()));
+    let scopes = match (lacks_scopes_of, &resource) {
+        (Some(trust), _) => Vec::from_iter(trust.scopes()).join(" "),
+        (None, Some(resource)) => resource.scopes.join(" "),
+        (None, None) => return,
+    };
+    let parameters = [
+        lacks_scopes_of.map(|_| "error=\"insufficient_scope\"".to_owned()),
+        resource.map(|resource| {
+            format!(
+                "resource_metadata=\"{}{WELL_KNOWN}{}\"",
+                resource.origin, resource.path
+            )
+        }),
+        (!scopes.is_empty()).then(|| format!("scope=\"{scopes}\"")),
+    ];
+    let parameters = Vec::from_iter(parameters.into_iter().flatten()).join(", ");
+    if let Ok(challenge) = HeaderValue::try_from(format!("Bearer {parameters}")) {
+        headers.insert(WWW_AUTHENTICATE, challenge);
+        cors::expose_name(headers, WWW_AUTHENTICATE.as_str());
     }
-    headers.insert(WWW_AUTHENTICATE, HeaderValue::try_from(challenge).ok()?);
-    cors::expose_name(headers, WWW_AUTHENTICATE.as_str());
-    Some(())
 }
