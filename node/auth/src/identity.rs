@@ -3,8 +3,12 @@
 //! Pure. A key that this replica doesn't know may just have been created on another node. So [`KeyValidation::Unknown`] is not a
 //! rejection: it must be confirmed by a linearizable read of the catalog (H-7).
 
+mod withdrawal;
+
+pub use withdrawal::{Access, Basis};
+
 use super::nvcf::Approval;
-use super::oidc::Signer;
+use super::oidc::{Claims, Signer};
 use super::rejected::{EXPIRED_KEY, Holder, Rejected};
 use super::session_token::{SessionToken, TokenSession};
 use aws_lc_rs::digest::{Context, SHA256};
@@ -45,14 +49,21 @@ pub enum SessionScope {
 enum Credential {
     /// A key of the catalog.
     Key(Arc<Key>, KeyUser),
-    /// A credential that a trust of the tenant accepts, with its subject and that trust.
-    Token(Arc<str>, Arc<Trust>),
+    /// A credential that a trust of the tenant accepts, with its claims and that trust.
+    Token(Arc<Claims>, Arc<Trust>),
     /// A credential that the external authority has approved for some versions of the called function.
     Approved(Arc<Approval>, Arc<Trust>),
     /// A session token.
     Session(Arc<Minted>),
     /// The record of one that another process of this node has accepted. It permits nothing.
-    Recorded(Arc<directory::Credential>),
+    Recorded(Arc<Record>),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Record {
+    key: Option<KeyId>,
+    subject: String,
+    basis: Option<Basis>,
 }
 
 /// A session token with a valid signature.
@@ -62,6 +73,8 @@ struct Minted {
     /// The key that has minted it, and that key's identity.
     key: Option<Arc<Key>>,
     minter: Owner,
+    /// The number of the secret that has signed it.
+    secret_number: u64,
 }
 
 /// The user of a key.
@@ -90,7 +103,7 @@ pub enum KeyValidation {
 
 impl Caller {
     /// The holder of an identity provider's token that a tenant trusts.
-    pub fn with_token(signer: Signer<'_>, subject: &str, trust: Arc<Trust>) -> Self {
+    pub fn with_token(signer: Signer<'_>, claims: &Arc<Claims>, trust: Arc<Trust>) -> Self {
         // Issuers with keys of their own may share a name, and only the trust's audience tells them apart.
         let audience = match signer.keys {
             SigningKeys::Discovery => "",
@@ -102,10 +115,10 @@ impl Caller {
                 b"token",
                 signer.issuer.as_bytes(),
                 audience.as_bytes(),
-                subject.as_bytes(),
+                claims.subject().unwrap_or_default().as_bytes(),
             ]),
             may_manage: trust.manage,
-            credential: Credential::Token(subject.into(), trust),
+            credential: Credential::Token(Arc::clone(claims), trust),
         }
     }
 
@@ -127,6 +140,7 @@ impl Caller {
     pub fn with_session_token(
         catalog: &Catalog,
         token: SessionToken,
+        secret_number: u64,
         key: Option<&Arc<Key>>,
         unix_now: u64,
     ) -> Result<Self, Rejected> {
@@ -176,17 +190,28 @@ impl Caller {
                 token,
                 key: key.cloned(),
                 minter,
+                secret_number,
             })),
         })
     }
 
     /// The caller of a call that a retired process carries.
-    pub fn of_record(tenant: TenantId, owner: Owner, record: directory::Credential) -> Self {
+    pub fn of_record(
+        tenant: TenantId,
+        owner: Owner,
+        key: Option<KeyId>,
+        subject: String,
+        basis: Option<Basis>,
+    ) -> Self {
         Self {
             tenant,
             owner,
             may_manage: false,
-            credential: Credential::Recorded(Arc::new(record)),
+            credential: Credential::Recorded(Arc::new(Record {
+                key,
+                subject,
+                basis,
+            })),
         }
     }
 
@@ -356,12 +381,8 @@ impl Caller {
     pub fn recorded(&self) -> directory::Credential {
         let subject = match &self.credential {
             Credential::Key(_, KeyUser::Holder | KeyUser::InHeader(_) | KeyUser::Stranger) => None,
-            Credential::Token(subject, _) | Credential::Key(_, KeyUser::Named(subject)) => {
-                Some(Arc::clone(subject))
-            }
-            Credential::Approved(..) | Credential::Session(..) | Credential::Recorded(_) => {
-                Some(self.subject().into())
-            }
+            Credential::Key(_, KeyUser::Named(subject)) => Some(Arc::clone(subject)),
+            _ => Some(self.subject().into()),
         };
         directory::Credential {
             key: self.billed_key(),
@@ -381,11 +402,12 @@ impl Caller {
     /// The caller's subject, which workers receive as `nvcf-sub`.
     pub fn subject(&self) -> &str {
         match &self.credential {
-            Credential::Token(subject, _) | Credential::Key(_, KeyUser::Named(subject)) => subject,
+            Credential::Token(claims, _) => claims.subject().unwrap_or_default(),
+            Credential::Key(_, KeyUser::Named(subject)) => subject,
             Credential::Key(key, _) => &key.subject,
             Credential::Approved(approval, _) => &approval.subject,
             Credential::Session(minted) => &minted.token.subject,
-            Credential::Recorded(record) => record.subject.as_deref().unwrap_or_default(),
+            Credential::Recorded(record) => &record.subject,
         }
     }
 }

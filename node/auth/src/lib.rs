@@ -14,7 +14,9 @@ mod session_token;
 mod sign_in;
 mod subject;
 
-pub use identity::{Caller, KeyValidation, SessionScope, owner_id, user_name, validate_key};
+pub use identity::{
+    Access, Basis, Caller, KeyValidation, SessionScope, owner_id, user_name, validate_key,
+};
 pub use key_uses::KeyUses;
 pub use nvcf::{Approval, Authority, Expiry, Settings as AuthoritySettings};
 pub use oidc::{Claims, INSUFFICIENT_SCOPE, Signer, Tokens, public_keys, reach as reach_issuer};

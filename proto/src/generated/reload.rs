@@ -320,6 +320,38 @@ pub struct Call {
     /// It has the slot of a stateless worker.
     #[prost(bool, tag = "10")]
     pub has_slot: bool,
+    /// Only `--manage` allows its route.
+    #[prost(bool, tag = "14")]
+    pub needs_manage: bool,
+    /// The reason why its credential was accepted, besides its key.
+    #[prost(oneof = "call::Basis", tags = "11, 12, 13")]
+    pub basis: ::core::option::Option<call::Basis>,
+}
+/// Nested message and enum types in `Call`.
+pub mod call {
+    /// The reason why its credential was accepted, besides its key.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Basis {
+        /// The number of the secret that has signed its session token.
+        #[prost(uint64, tag = "11")]
+        TokenSecret(u64),
+        /// A trusted account of the authority.
+        #[prost(string, tag = "12")]
+        Account(::prost::alloc::string::String),
+        #[prost(message, tag = "13")]
+        Jwt(super::Jwt),
+    }
+}
+/// A JWT that the trust with this issuer and audience has accepted.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Jwt {
+    #[prost(string, tag = "1")]
+    pub issuer: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub audience: ::prost::alloc::string::String,
+    /// The token without its signature.
+    #[prost(string, tag = "3")]
+    pub unsigned: ::prost::alloc::string::String,
 }
 /// From a retired process.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -25,8 +25,9 @@ pub const INSUFFICIENT_SCOPE: &str = "the token lacks a scope that the trust req
 ///
 /// Any client can send them, and calls keep them while they wait for the catalog or for keys. So only those that select a trust
 /// stay parsed.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct Claims {
+    /// Without its signature, so that it is no credential.
     token: Box<str>,
     issuer: String,
     audiences: Result<Vec<String>, &'static str>,
@@ -40,7 +41,7 @@ impl Claims {
         let all = Parsed::of(token)?;
         let events = all.0.get("events");
         Some(Self {
-            token: token.into(),
+            token: token[..=token.rfind('.')?].into(),
             issuer: all.text("iss")?.to_owned(),
             audiences: all
                 .audiences()
@@ -48,6 +49,11 @@ impl Claims {
             subject: all.subject().map(str::to_owned),
             is_logout: events.is_some_and(|events| events.get(LOGOUT_EVENT).is_some()),
         })
+    }
+
+    /// The token without its signature, which [`Self::read`] accepts.
+    pub fn unsigned(&self) -> &str {
+        &self.token
     }
 
     /// The `iss` claim.

@@ -1,5 +1,5 @@
 //! A registry of the calls in flight at a node, so that an operator can find and end those of a key or user (O-END-1).
-//! The calls of a revoked key or a silent client are ended in the same way.
+//! Calls whose access is withdrawn and those of a silent client are ended in the same way.
 
 mod carried;
 
@@ -7,7 +7,7 @@ pub(crate) use carried::Phase;
 
 use carried::Carried;
 use parking_lot::Mutex;
-use pontoon_auth::Caller;
+use pontoon_auth::{Access, Caller};
 use pontoon_proto::id::{FunctionId, KeyId, RequestId, TenantId, VersionId, WorkerId};
 use pontoon_proto::peer::{CallInFlight, EndCallsReply, EndCallsRequest};
 use pontoon_proto::reload::id_bytes;
@@ -42,7 +42,7 @@ struct Entry {
     connection: u64,
     /// Set once the call is authenticated.
     caller: Option<Caller>,
-    function: Option<FunctionId>,
+    access: Access,
     /// Set once the call has a session or a worker.
     id: Option<RequestId>,
     /// The tunnel of its latest attempt.
@@ -154,17 +154,22 @@ impl InFlight {
         reply
     }
 
-    /// Ends the calls of the keys that were revoked with them, and of their tokens (C-KEY-10). Returns their number.
-    pub fn end_revoked(&self, catalog: &Catalog) -> usize {
+    /// Ends the calls whose access the catalog has withdrawn (C-KEY-10), and returns their number. Unless the replica `has_caught_up`,
+    /// it may be older than that of a retired process, whose calls then stay.
+    pub fn end_withdrawn(&self, catalog: impl Fn() -> Arc<Catalog>, has_caught_up: bool) -> usize {
         let mut count = 0;
         let mut wakers = Vec::new();
         for shard in &self.shards {
-            for (_, entry) in shard.lock().iter_mut() {
-                let key = entry.caller.as_ref().and_then(Caller::billed_key);
+            let mut shard = shard.lock();
+            // Read under the lock, so that it is no older than the catalog that has admitted any of these calls.
+            let catalog = catalog();
+            for (_, entry) in shard.iter_mut() {
                 if entry.ended_by.is_none()
-                    && key.is_some_and(|key| {
-                        catalog.key(key).is_some_and(|key| key.aborted_at.is_some())
-                    })
+                    && (has_caught_up || !matches!(entry.claim, Claim::Placeholder(_)))
+                    && entry
+                        .caller
+                        .as_ref()
+                        .is_some_and(|caller| caller.has_lost(entry.access, &catalog))
                 {
                     count += 1;
                     entry.ended_by = Some(EndedBy::Operator);
@@ -239,7 +244,7 @@ fn describe(entry: &Entry, caller: &Caller) -> CallInFlight {
     CallInFlight {
         request_id: id_bytes(entry.id.map(RequestId::to_bytes)),
         tenant: id_bytes(Some(caller.tenant.to_bytes())),
-        function: id_bytes(entry.function.map(FunctionId::to_bytes)),
+        function: id_bytes(entry.access.function.map(FunctionId::to_bytes)),
         subject: caller.subject().to_owned(),
         key: id_bytes(caller.billed_key().map(KeyId::to_bytes)),
     }
@@ -250,7 +255,15 @@ impl Registration<'_> {
     pub(crate) fn set_caller(&self, caller: &Caller, function: Option<FunctionId>) {
         let entry = &mut self.shard.lock()[self.key];
         entry.caller = Some(caller.clone());
-        entry.function = function;
+        entry.access = Access {
+            function,
+            needs_manage: false,
+        };
+    }
+
+    /// Records that only `--manage` allows the call's route.
+    pub(crate) fn set_needs_manage(&self) {
+        self.shard.lock()[self.key].access.needs_manage = true;
     }
 
     pub(crate) fn set_id(&self, id: RequestId) {

@@ -1,9 +1,11 @@
 //! A caller of a function, as the messages of a reload describe it.
 
-use pontoon_auth::SessionScope;
+use pontoon_auth::{Basis, Claims, SessionScope};
 use pontoon_proto::id::{FunctionId, TenantId};
 use pontoon_proto::reload::{self as pb, id_bytes};
+use pontoon_raft::catalog::command::TrustedParty;
 use pontoon_raft::directory::command::Owner;
+use std::sync::Arc;
 
 /// A decoded [`pb::User`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,4 +47,35 @@ pub(crate) fn decode(user: Option<&pb::User>) -> Option<User> {
             Some(minter) => SessionScope::Granted(owner(minter)?),
         },
     })
+}
+
+pub(super) fn encode_basis(basis: Basis) -> pb::call::Basis {
+    match basis {
+        Basis::TokenSecret(number) => pb::call::Basis::TokenSecret(number),
+        Basis::Trust(TrustedParty::Account(account), _) => pb::call::Basis::Account(account),
+        Basis::Trust(TrustedParty::Issuer { issuer, audience }, claims) => {
+            pb::call::Basis::Jwt(pb::Jwt {
+                issuer,
+                audience,
+                unsigned: claims
+                    .map(|claims| claims.unsigned().to_owned())
+                    .unwrap_or_default(),
+            })
+        }
+    }
+}
+
+pub(crate) fn decode_basis(basis: pb::call::Basis) -> Basis {
+    match basis {
+        pb::call::Basis::TokenSecret(number) => Basis::TokenSecret(number),
+        pb::call::Basis::Account(account) => Basis::Trust(TrustedParty::Account(account), None),
+        pb::call::Basis::Jwt(pb::Jwt {
+            issuer,
+            audience,
+            unsigned,
+        }) => Basis::Trust(
+            TrustedParty::Issuer { issuer, audience },
+            Claims::read(&unsigned).map(Arc::new),
+        ),
+    }
 }

@@ -12,7 +12,6 @@ use pontoon_net::clock;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::id::{KeyId, RequestId, VersionId, WorkerId};
 use pontoon_proto::reload::{self as pb, order::Order};
-use pontoon_raft::directory::command::Credential;
 use pontoon_scheduler::{CallRequest, SessionHandle as _, SessionService as _};
 use pontoon_tunnel::timeouts;
 use std::collections::BTreeMap;
@@ -95,11 +94,9 @@ fn placeholder(
     let id = RequestId::from_slice(&call.request_id)?;
     let version = VersionId::from_slice(&call.version)?;
     let worker = WorkerId::from_slice(&call.worker);
-    let record = Credential {
-        key: KeyId::from_slice(&call.key),
-        subject: Some(call.subject.as_str().into()),
-    };
-    let caller = Caller::of_record(user.tenant, user.owner, record);
+    let key = KeyId::from_slice(&call.key);
+    let basis = call.basis.clone().map(user::decode_basis);
+    let caller = Caller::of_record(user.tenant, user.owner, key, call.subject.clone(), basis);
     let slot = worker.filter(|_| call.has_slot).map(|worker| {
         active
             .balancer
@@ -119,9 +116,12 @@ fn placeholder(
     let counted = cx.counters.calls.enter();
     Some(async move {
         let registration = cx.in_flight.register(call.connection);
-        registration.set_caller(&caller, Some(user.function));
-        registration.set_id(id);
         registration.set_claim(Claim::Placeholder(worker));
+        registration.set_caller(&caller, Some(user.function));
+        if call.needs_manage {
+            registration.set_needs_manage();
+        }
+        registration.set_id(id);
         let mut session = None;
         let membership = pb::Membership {
             session: call.request_id,

@@ -46,7 +46,7 @@ pub(crate) async fn authenticate<J: SessionService>(
         Err(MalformedKey::Prefix) => {}
         Err(_) => return Err(Rejected::invalid("malformed key")),
     }
-    let claims = Claims::read(credential);
+    let claims = Claims::read(credential).map(Arc::new);
     let trusted = |catalog: &Catalog| {
         claims
             .as_ref()
@@ -116,7 +116,7 @@ pub(crate) async fn by_session_token<J: SessionService>(
             && catalog.function_epoch(function) >= token.function_epoch
     };
     known(cx, |catalog| is_current(catalog).then_some(())).await?;
-    let caller = Caller::with_session_token(&cx.catalog.state(), token, key.as_ref(), now)?;
+    let caller = Caller::with_session_token(&cx.catalog.state(), token, number, key.as_ref(), now)?;
     if let Some(key) = key {
         cx.counters.key_uses.note(key.id);
     }
@@ -160,7 +160,7 @@ fn trusts<'a>(
 /// Each trust validates the token with its own keys and restrictions. Of those that accept it, one that covers the function wins.
 async fn by_token<J: SessionService>(
     cx: &Context<J>,
-    claims: &Claims,
+    claims: &Arc<Claims>,
     token: &str,
     head: &Head<'_>,
 ) -> Result<Caller, Rejected> {
@@ -200,6 +200,15 @@ async fn by_token<J: SessionService>(
             keys: &trust.keys,
         };
         let verified = cx.tokens.verify(signer, token).await;
+        // Fetching the keys may have taken so long that the check of calls in flight has missed this one (C-KEY-10).
+        let catalog = cx.catalog.state();
+        let Some(trust) = catalog
+            .trust(&trust.party)
+            .filter(|now| now.tenant == trust.tenant)
+            .cloned()
+        else {
+            continue;
+        };
         let satisfied = claims.satisfy(&trust);
         let accepted = match (verified, satisfied) {
             (Ok(()), Ok(())) => Ok(()),
@@ -215,7 +224,7 @@ async fn by_token<J: SessionService>(
         };
         match accepted {
             Ok(()) => {
-                let caller = Caller::with_token(signer, subject, Arc::clone(&trust));
+                let caller = Caller::with_token(signer, claims, Arc::clone(&trust));
                 if head
                     .function
                     .is_ok_and(|function| caller.may_invoke(function))

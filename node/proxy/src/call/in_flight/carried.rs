@@ -136,7 +136,7 @@ fn describe(number: u64, entry: &Entry) -> Option<pb::Call> {
         user: Some(user::encode(
             caller.tenant,
             caller.owner,
-            entry.function?,
+            entry.access.function?,
             caller.reach(),
         )),
         subject: caller.subject().to_owned(),
@@ -146,6 +146,8 @@ fn describe(number: u64, entry: &Entry) -> Option<pb::Call> {
         worker: id_bytes(entry.worker().map(WorkerId::to_bytes)),
         has_session,
         has_slot,
+        basis: caller.basis().map(user::encode_basis),
+        needs_manage: entry.access.needs_manage,
     })
 }
 

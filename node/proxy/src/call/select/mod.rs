@@ -290,8 +290,8 @@ async fn check_target<J: SessionService>(
     if caller.is_stranger() && terms.interfaces.any_openai() && call.route.may_list_models() {
         return deny("callers without a credential get no list of models");
     }
-    if terms.interfaces.any_openai() {
-        allow::on_openai(call, caller, terms.function.tenant)?;
+    if terms.interfaces.any_openai() && allow::on_openai(call, caller, terms.function.tenant)? {
+        call.registration.set_needs_manage();
     }
     Ok(())
 }
