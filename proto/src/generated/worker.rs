@@ -163,6 +163,10 @@ pub struct Hello {
     /// In a hello that is meant to be rejected: the worker's address, and the other user who listens there.
     #[prost(string, tag = "28")]
     pub foreign_listener: ::prost::alloc::string::String,
+    /// The sidecar has not tried to read its worker's models yet, or only got 503. If the version has `--models`, the worker gets no
+    /// work until `health` reports that it serves. `models` precedes that, unless the list can't be read.
+    #[prost(bool, tag = "29")]
+    pub awaits_models: bool,
 }
 /// A session that occupies one of the sidecar's slots.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -74,7 +74,7 @@ pub(super) async fn run<J: SessionService>(
     }
 }
 
-/// Runs the steps before forwarding. They are repeated only if the call's versions or its chosen worker change while it waits.
+/// Runs the steps before forwarding. They are repeated only if the call's versions, their models or its chosen worker change while it waits.
 async fn prepare<J: SessionService>(
     call: &Call<'_, J>,
     exchange: &mut Exchange,
@@ -169,7 +169,7 @@ async fn prepare<J: SessionService>(
         .await;
         let acquired = match acquired {
             Ok(Some(acquired)) => acquired,
-            // Another worker has the chosen name by now.
+            // Another worker has the chosen name by now, or the lists of models have become known.
             Ok(None) => continue,
             // Its versions have become inactive, and the function may have another.
             Err(Stop::Reject(error))

@@ -76,7 +76,7 @@ pub enum Eligible {
     All,
     /// Those that have this model (C-MOD-1).
     WithModel(Arc<str>),
-    /// Those that have its stored object, sorted; all once none of them takes calls (C-OBJ-1).
+    /// Those that have its stored object, sorted; all that have its model once none of them takes calls (C-OBJ-1).
     Only(Arc<[WorkerId]>),
     /// The one that is asked for an object, or that the call has chosen (C-ANY-12).
     Exactly(WorkerId),

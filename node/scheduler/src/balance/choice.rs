@@ -11,7 +11,7 @@ use super::worker::Worker;
 use crate::admission::Eligible;
 use pontoon_health::{HealthState, HealthStates, Model};
 use pontoon_proto::id::WorkerId;
-use pontoon_raft::catalog::{Claim, Models, list_has};
+use pontoon_raft::catalog::{Models, list_has};
 use pontoon_tunnel::CallKind;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -139,7 +139,7 @@ impl<'a> Choice<'a> {
         let skips_http1 =
             need.kind == CallKind::Grpc && candidates.iter().any(|one| !one.worker.is_http1);
         let mut set = 0;
-        if retain_eligible(&mut candidates, models, &need.eligible, now) {
+        if retain_eligible(&mut candidates, models, need, now) {
             set = candidates.iter().fold(1, |hash, one| score(hash, one.id));
         }
         if skips_http1 {
@@ -354,40 +354,42 @@ impl<'a> Choice<'a> {
     }
 }
 
-/// Keeps the eligible workers, and returns false if the call has no such limit. A worker without a list counts only while no connected
-/// worker lists the model, and one that has not reported yet only for a model that is not known to exist.
+/// Keeps the eligible workers, and returns false if the call has no such limit. A worker whose list is unknown counts only while no
+/// connected worker lists the model, and one that has not reported yet never does.
 fn retain_eligible(
     candidates: &mut Vec<Candidate<'_>>,
     models: Option<&Models>,
-    eligible: &Eligible,
+    need: &Requirements,
     now: Instant,
 ) -> bool {
-    match (eligible, models) {
-        (Eligible::Exactly(id), _) => candidates.retain(|one| one.id == *id),
-        (Eligible::Only(ids), _) if candidates.iter().any(|one| ids.contains(&one.id)) => {
+    let model = match &need.eligible {
+        Eligible::Exactly(id) => {
+            candidates.retain(|one| one.id == *id);
+            return true;
+        }
+        Eligible::Only(ids) if candidates.iter().any(|one| ids.contains(&one.id)) => {
             candidates.retain(|one| ids.contains(&one.id));
+            return true;
         }
-        (Eligible::WithModel(name), Some(models)) => {
-            candidates.retain(|one| {
-                one.worker
-                    .models
-                    .as_ref()
-                    .is_none_or(|list| list_has(list, name))
-            });
-            let has_list = |one: &Candidate<'_>| matches!(one.worker.models, Some(Some(_)));
-            let has_reported = |one: &Candidate<'_>| one.worker.models.is_some();
-            if candidates
-                .iter()
-                .any(|one| has_list(one) && one.worker.is_present(now))
-            {
-                candidates.retain(has_list);
-            } else if candidates.iter().any(has_reported)
-                || models.claim(name) != Some(Claim::Possible)
-            {
-                candidates.retain(has_reported);
-            }
-        }
-        _ => return false,
+        Eligible::Only(_) => need.model.as_ref(),
+        Eligible::WithModel(name) => Some(name),
+        Eligible::All => None,
+    };
+    let Some(name) = model.filter(|_| models.is_some()) else {
+        return false;
+    };
+    candidates.retain(|one| {
+        one.worker
+            .models
+            .as_ref()
+            .is_some_and(|list| list_has(list, name))
+    });
+    let has_list = |one: &Candidate<'_>| matches!(one.worker.models, Some(Some(_)));
+    if candidates
+        .iter()
+        .any(|one| has_list(one) && one.worker.is_present(now))
+    {
+        candidates.retain(has_list);
     }
     true
 }

@@ -30,12 +30,14 @@ pub(crate) struct WorkerStatus {
     pub(crate) models: Option<std::sync::Arc<[String]>>,
     /// Those show a server that takes one call at a time, and there is no `--slots`.
     pub(crate) has_one_slot: bool,
+    /// Its version needs no list of models, or a request for that has had another result than 503.
+    pub(crate) has_tried_models: bool,
 }
 
 impl WorkerStatus {
     /// Whether the worker may get new sessions and calls.
     pub(crate) fn takes_work(&self) -> bool {
-        self.serving && !self.draining && self.dead.is_none()
+        self.serving && self.has_tried_models && !self.draining && self.dead.is_none()
     }
 }
 

@@ -84,14 +84,21 @@ pub(crate) async fn run(
     events: &impl StreamEvents,
     accepted: &AtomicBool,
 ) -> StreamEnd {
-    let serving = incarnation.status.borrow().serving;
+    let reported = {
+        let status = incarnation.status.borrow();
+        WorkerStatus {
+            serving: status.serving,
+            has_tried_models: status.has_tried_models,
+            ..WorkerStatus::default()
+        }
+    };
     let is_taking_over = || incarnation.lock().succession == Succession::TakingOver;
     let was_taking_over = is_taking_over();
-    let (number, sender, mut inbound) = match attach(address, incarnation, serving, accepted).await
-    {
-        Ok(attached) => attached,
-        Err(cause) => return StreamEnd::Lost(cause),
-    };
+    let (number, sender, mut inbound) =
+        match attach(address, incarnation, &reported, accepted).await {
+            Ok(attached) => attached,
+            Err(cause) => return StreamEnd::Lost(cause),
+        };
     let mut stream = Stream {
         address,
         id,
@@ -100,10 +107,7 @@ pub(crate) async fn run(
         events,
         sender,
         drained: None,
-        reported: WorkerStatus {
-            serving,
-            ..WorkerStatus::default()
-        },
+        reported,
     };
     let ended = match stream.welcome(&mut inbound).await {
         Ok(timers) => stream.serve(&mut inbound, timers).await,
@@ -154,7 +158,7 @@ type Inbound = Streaming<NodeMessage>;
 async fn attach<'a>(
     address: &str,
     incarnation: &'a Arc<WorkerIncarnation>,
-    serving: bool,
+    reported: &WorkerStatus,
     accepted: &AtomicBool,
 ) -> Result<(StreamNumber<'a>, mpsc::Sender<SidecarMessage>, Inbound), String> {
     let settings = &incarnation.settings;
@@ -208,7 +212,8 @@ async fn attach<'a>(
         idle_links_by_slots: settings.spares.is_none(),
         stateless: !settings.recycle,
         recycles: settings.recycle,
-        not_serving: !serving,
+        not_serving: !reported.serving,
+        awaits_models: !reported.has_tried_models,
         incarnation: incarnation.catalog_incarnation(),
         instance: incarnation.instance,
         stream: value,
@@ -322,6 +327,7 @@ impl<K: StreamEvents> Stream<'_, K> {
         }
         self.incarnation.lock().occupancy.slots = welcome.slots;
         self.learn(welcome.nodes.unwrap_or_default());
+        self.reported.serving &= self.reported.has_tried_models || !welcome.lists_models;
         Box::pin(crate::worker::models::start(
             self.incarnation,
             welcome.lists_models,
@@ -406,14 +412,6 @@ impl<K: StreamEvents> Stream<'_, K> {
 
     /// Sends what has changed since the last report. A node ends the stream when the worker has died.
     fn report(&mut self, now: &WorkerStatus) {
-        let serving = now.serving;
-        let failing = now.is_failing;
-        if (serving, failing) != (self.reported.serving, self.reported.is_failing)
-            && self.send(Message::Health(Health { serving, failing }))
-        {
-            self.reported.serving = serving;
-            self.reported.is_failing = failing;
-        }
         if let Some(entries) = now
             .models
             .as_ref()
@@ -424,6 +422,17 @@ impl<K: StreamEvents> Stream<'_, K> {
             }))
         {
             self.reported.models.clone_from(&now.models);
+        }
+        // A worker that serves without a list counts as having every model, so the list goes first.
+        let has_sent_list = self.reported.models.is_some() || now.models.is_none();
+        let serving =
+            now.serving && now.has_tried_models && (has_sent_list || self.reported.serving);
+        let failing = now.is_failing;
+        if (serving, failing) != (self.reported.serving, self.reported.is_failing)
+            && self.send(Message::Health(Health { serving, failing }))
+        {
+            self.reported.serving = serving;
+            self.reported.is_failing = failing;
         }
         // A used worker with `--recycle` reports a drain too, which the flag tells from a stop.
         let drain = if now.draining || now.is_used {

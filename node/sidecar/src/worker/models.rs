@@ -45,6 +45,9 @@ pub(crate) async fn start(
     lists_models: bool,
     is_openai: bool,
 ) {
+    if !lists_models {
+        set_tried(incarnation);
+    }
     if incarnation.lists_models.set(lists_models).is_err() {
         return;
     }
@@ -62,6 +65,13 @@ pub(crate) async fn start(
             tasks::spawn(kind, "sidecar-models", identify);
         }
     }
+}
+
+/// Lets the worker get calls (K-MOD-2).
+fn set_tried(incarnation: &WorkerIncarnation) {
+    incarnation
+        .status
+        .send_if_modified(|status| !std::mem::replace(&mut status.has_tried_models, true));
 }
 
 /// Reads the list once, only to recognize a server that needs one slot.
@@ -89,6 +99,7 @@ async fn poll(incarnation: &WorkerIncarnation, mut read: Option<OwnedRwLockWrite
     let mut interrupts = false;
     let mut last = None;
     let mut has_warned = false;
+    let mut was_loading = false;
     let mut pause = FIRST_PAUSE;
     loop {
         let fetched = {
@@ -106,6 +117,8 @@ async fn poll(incarnation: &WorkerIncarnation, mut read: Option<OwnedRwLockWrite
                 }
             }
         };
+        let is_loading = matches!(fetched, Err(ListError::Loading))
+            && !incarnation.status.borrow().has_tried_models;
         match fetched {
             Ok(entries) => {
                 let texts: Arc<[String]> = entries.iter().map(Value::to_string).collect();
@@ -126,15 +139,25 @@ async fn poll(incarnation: &WorkerIncarnation, mut read: Option<OwnedRwLockWrite
                 has_warned = false;
                 pause = PAUSE;
             }
-            // A worker that is loading its model returns 503.
+            Err(_) if is_loading => {
+                if !std::mem::replace(&mut was_loading, true) {
+                    tracing::info!(
+                        "GET /v1/models returns 503: the worker gets no calls until its server has loaded"
+                    );
+                }
+                pause = FIRST_PAUSE;
+            }
             Err(cause) if !has_warned && incarnation.status.borrow().serving => {
                 has_warned = true;
                 tracing::warn!(
-                    cause = printable(&cause),
+                    cause = printable(&cause.to_string()),
                     "GET /v1/models failed: the last list stays in use, and without one the worker counts as having every model that its version allows"
                 );
             }
             Err(_) => {}
+        }
+        if !is_loading {
+            set_tried(incarnation);
         }
         drop(read.take());
         sleep(pause).await;
@@ -182,19 +205,30 @@ fn comparable(mut entries: Vec<Value>) -> Vec<Value> {
     entries
 }
 
-async fn fetch(incarnation: &WorkerIncarnation) -> Result<Vec<Value>, String> {
+/// The reason why a worker has returned no list.
+#[derive(Debug, thiserror::Error)]
+enum ListError {
+    #[error("status 503")]
+    Loading,
+    #[error("{0}")]
+    Failed(String),
+}
+
+async fn fetch(incarnation: &WorkerIncarnation) -> Result<Vec<Value>, ListError> {
     let worker = &incarnation.worker;
     let read = http::Read::Body(BODY_MAX);
     let host = incarnation.host().unwrap_or(worker.target.host());
     let response = http::fetch(&worker.target, worker.protocol(), host, PATH, read, TIMEOUT).await;
-    let response = response.map_err(|error| error.to_string())?;
-    if response.status() == StatusCode::UNAUTHORIZED {
-        return Err("status 401: give the server's key with --server-key-file".to_owned());
-    }
-    if response.status() != StatusCode::OK {
-        return Err(format!("status {}", response.status()));
-    }
-    entries(response.body())
+    let response = response.map_err(|error| ListError::Failed(error.to_string()))?;
+    let entries = match response.status() {
+        StatusCode::OK => entries(response.body()),
+        StatusCode::SERVICE_UNAVAILABLE => return Err(ListError::Loading),
+        StatusCode::UNAUTHORIZED => {
+            Err("status 401: give the server's key with --server-key-file".to_owned())
+        }
+        status => Err(format!("status {status}")),
+    };
+    entries.map_err(ListError::Failed)
 }
 
 fn entries(body: &[u8]) -> Result<Vec<Value>, String> {

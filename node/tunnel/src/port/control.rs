@@ -507,6 +507,7 @@ impl<'a> Control<'a> {
             }
             Message::Health(health) => {
                 self.set_drain(DrainReason::Health, !health.serving);
+                self.sync_models();
                 if std::mem::replace(&mut self.is_unhealthy, health.failing) != health.failing {
                     self.report_health();
                 }
@@ -555,8 +556,9 @@ impl<'a> Control<'a> {
 
     fn sync_models(&mut self) {
         let port = self.port;
+        let is_serving = self.drains.get(&DrainReason::Health) != Some(&true);
         self.models
-            .sync(&port.directories, port.at().node, &self.hello, self.began);
+            .sync(&port.directories, port.at().node, &self.hello, is_serving);
     }
 
     /// The sidecar has ended a session. It ends in the directory too if its worker process has exited, or if all its nodes are

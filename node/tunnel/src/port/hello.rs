@@ -67,6 +67,8 @@ pub(super) struct AcceptedHello {
     pub(super) recycling: Recycling,
     /// Whether the worker passed its health check.
     pub(super) serving: bool,
+    /// Its sidecar reports that it serves only after the first attempt to read its models.
+    pub(super) awaits_models: bool,
     /// The sessions that it holds, each with the generation and the index of its binding.
     pub(super) held: BTreeMap<RequestId, (u64, u64)>,
     /// The newest generation and binding index that it knows.
@@ -305,6 +307,7 @@ pub(super) async fn accept_hello(
         0 => SLOTS_MAX,
         slots => slots.min(SLOTS_MAX),
     };
+    let awaits_models = hello.awaits_models && directories.models(grant.version).is_some();
     Ok(AcceptedHello {
         worker,
         region,
@@ -329,7 +332,8 @@ pub(super) async fn accept_hello(
         } else {
             Recycling::Off
         },
-        serving: !hello.not_serving,
+        serving: !hello.not_serving && !awaits_models,
+        awaits_models,
         fence: (hello.fence_generation, hello.fence_index),
         held,
         stream: StreamId {

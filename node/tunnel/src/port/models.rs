@@ -20,7 +20,7 @@ use tokio::time::Instant;
 /// The minimum time between two proposals of one worker's list, and between two reports that are parsed.
 const PROPOSE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long after the attach a sidecar without a report counts as unable to send one.
+/// How long a worker must have served until a missing report means that its list is unknown, unless its hello `awaits_models`.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The models of one control stream's worker.
@@ -29,6 +29,7 @@ pub(super) struct ModelWatch {
     /// The last report, until it is parsed. So a flood of reports is parsed no more often than it is proposed.
     unparsed: Option<Vec<String>>,
     list: ModelList,
+    serving_since: Option<Instant>,
     parsed: Option<Instant>,
     proposed: Option<Instant>,
 }
@@ -41,13 +42,13 @@ impl ModelWatch {
         }
     }
 
-    /// Proposes the list if the replica has another one, or has lists of dead workers. The stream began at `began`.
+    /// Proposes the list if the replica has another one, or has lists of dead workers.
     pub(super) fn sync(
         &mut self,
         directories: &Arc<dyn Directories>,
         node: NodeId,
         hello: &AcceptedHello,
-        began: Instant,
+        is_serving: bool,
     ) {
         let version = hello.grant.version;
         let worker = hello.worker;
@@ -65,7 +66,9 @@ impl ModelWatch {
         // A new stream of a known worker may not have its report yet.
         let known = models.list(worker);
         let list = self.list.clone().or_else(|| known.cloned().flatten());
-        if list.is_none() && began.elapsed() < REPORT_TIMEOUT {
+        self.serving_since = is_serving.then(|| self.serving_since.unwrap_or_else(clock::now));
+        let has_tried = |since: Instant| hello.awaits_models || since.elapsed() >= REPORT_TIMEOUT;
+        if list.is_none() && !self.serving_since.is_some_and(has_tried) {
             return;
         }
         // This runs for each worker at each tick, so an unchanged list must not cost a pass over all others.

@@ -41,7 +41,7 @@ pub(super) struct Acquired<M: SessionHandle> {
     pub(super) wanted: Wanted,
 }
 
-/// `None` if the call's chosen worker has been replaced. Its wait for a worker counts from `since`.
+/// `None` if the call must be routed again, because its workers have changed. Its wait for a worker counts from `since`.
 pub(super) async fn acquire<J: SessionService>(
     call: &Call<'_, J>,
     identity: &Identity,
@@ -75,6 +75,11 @@ pub(super) async fn acquire<J: SessionService>(
             .map_err(CallError::from)
     } else if let Some(worker) = selection.chosen {
         match Box::pin(stateless::assign_chosen(call, request, body, worker)).await {
+            Some(located) => located.map_err(CallError::from),
+            None => return Ok(None),
+        }
+    } else if let (Eligible::WithModel(name), None) = (&request.eligible, &request.model) {
+        match Box::pin(stateless::assign_unlisted(call, request, body, name)).await {
             Some(located) => located.map_err(CallError::from),
             None => return Ok(None),
         }

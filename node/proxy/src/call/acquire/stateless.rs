@@ -55,8 +55,8 @@ impl<J: SessionService> Lookup<'_, J> {
     }
 }
 
-/// How often a waiting call checks whether its chosen worker has a successor.
-const SUCCESSOR_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a waiting call checks whether it must be routed again.
+const REROUTE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Admits a stateless call, and waits for a stream to a worker.
 pub(super) async fn assign<J: SessionService>(
@@ -105,15 +105,42 @@ pub(super) async fn assign_chosen<J: SessionService>(
         let named = call.cx.balancer.workers_named(request.versions[0].id, name);
         matches!(named[..], [other] if other != worker)
     };
-    let replaced = async {
-        while !is_replaced() {
-            sleep(SUCCESSOR_INTERVAL).await;
+    assign_unless(call, request, body, is_replaced).await
+}
+
+/// As [`assign`] for a model that only an unknown list may have. `None` once all lists are known, and lack it.
+pub(super) async fn assign_unlisted<J: SessionService>(
+    call: &Call<'_, J>,
+    request: &CallRequest,
+    body: &Body,
+    model: &str,
+) -> Option<Result<Located<J::Handle>, Fault>> {
+    let is_ruled_out = || {
+        let catalog = call.cx.catalog.state();
+        let mut all = request.versions.iter().map(|one| catalog.models(one.id));
+        all.all(|models| models.is_some_and(|models| models.claim(model).is_none()))
+    };
+    assign_unless(call, request, body, is_ruled_out).await
+}
+
+async fn assign_unless<J: SessionService>(
+    call: &Call<'_, J>,
+    request: &CallRequest,
+    body: &Body,
+    is_outdated: impl Fn() -> bool,
+) -> Option<Result<Located<J::Handle>, Fault>> {
+    let outdated = async {
+        loop {
+            sleep(REROUTE_INTERVAL).await;
+            if is_outdated() {
+                break;
+            }
         }
     };
     tokio::select! {
         biased;
         located = assign(call, request, body) => Some(located),
-        () = replaced => None,
+        () = outdated => None,
     }
 }
 

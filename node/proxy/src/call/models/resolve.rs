@@ -280,13 +280,24 @@ pub(super) fn workers(
                 function_name::by_model(catalog, caller, name)
                     == versions.first().map(|one| Ok(one.function))
             };
+            // A function that has never had a worker doesn't wait for the model of one that the caller may not use (C-MOD-1d).
+            let is_foreign = || {
+                let is_unstarted = |one| {
+                    models_of(one).is_some_and(|models| is_auto(models) && !models.is_started())
+                };
+                claiming.iter().all(is_unstarted)
+                    && tenant_lists(catalog, claiming[0].function, name)
+                    && claimants(catalog, caller, name)
+                        .0
+                        .is_none_or(|claim| claim == Claim::Possible)
+            };
             // The worker gets the name that the client has sent, so only `auto` has other names (C-MOD-6).
             let is_guess = claiming.is_empty()
                 || all().filter_map(|models| models.claim(name)).min() == Some(Claim::Possible);
             if let Some(listed) = is_guess.then(|| other_name(all(), name)).flatten() {
                 let claiming = fitting(&|models| is_auto(models) && models.claim(listed).is_some());
                 (claiming, Some(listed.into()), Fault::FunctionNotFound)
-            } else if !claiming.is_empty() {
+            } else if !claiming.is_empty() && !is_foreign() {
                 (claiming, Some(name.clone()), Fault::FunctionNotFound)
             } else if all().any(is_auto) && is_own_name() {
                 (fitting(&is_auto), None, Fault::NoModel)
@@ -311,17 +322,33 @@ pub(super) fn workers(
         .ok_or(fault)
 }
 
-/// Whether a worker of any version of a function has listed a model. A server must not substitute another one (C-MOD-8b).
+/// Whether a server of a function must not substitute its own model for this one (C-MOD-8b): the function has listed it before, or any
+/// of its tenant lists or remembers it.
 pub(super) fn was_listed(catalog: &Catalog, function: FunctionId, model: &str) -> bool {
-    let mut all = catalog
-        .versions_of(function)
-        .filter_map(|one| catalog.models(one.id));
-    all.any(|models| {
-        let mut names = models
-            .forgotten()
-            .chain(models.entries().map(|one| base_name(&one.id)));
-        names.any(|name| name.eq_ignore_ascii_case(base_name(model)))
+    let mut forgotten = all_models(catalog, function).flat_map(Models::forgotten);
+    forgotten.any(|name| name.eq_ignore_ascii_case(base_name(model)))
+        || tenant_lists(catalog, function, model)
+}
+
+/// Whether any version of a function's tenant lists or remembers a model, under any of its names.
+fn tenant_lists(catalog: &Catalog, function: FunctionId, model: &str) -> bool {
+    let has_alias = pontoon_llm::has_alias(model);
+    let siblings = catalog
+        .function(function)
+        .into_iter()
+        .flat_map(|one| catalog.openai_functions_of(one.tenant));
+    let mut entries = siblings
+        .flat_map(|one| all_models(catalog, one.id))
+        .flat_map(Models::entries);
+    entries.any(|one| {
+        base_name(&one.id).eq_ignore_ascii_case(base_name(model)) || has_alias(&one.entry)
     })
+}
+
+fn all_models(catalog: &Catalog, function: FunctionId) -> impl Iterator<Item = &Models> {
+    catalog
+        .versions_of(function)
+        .filter_map(|one| catalog.models(one.id).map(AsRef::as_ref))
 }
 
 /// Whether the servers decide about an unknown name: they all list the same models, or the last has just left (C-MOD-8).
