@@ -1,9 +1,10 @@
-//! Reads and removes Pontoon's cookies in a request: the session's id (C-RID-1, C-RID-4) and the token of a link
+//! Reads and removes Pontoon's cookies in a request: the ids of sessions (C-RID-1, C-RID-4) and the token of a link
 //! (C-LNK-2).
 
 use crate::id::RequestId;
 use http::header::{COOKIE, HeaderMap, HeaderValue};
 use http::header::{HeaderName, SET_COOKIE};
+use std::fmt;
 
 /// The cookie that names a session.
 pub const COOKIE_NAME: &str = "nvcf-request-id";
@@ -17,7 +18,37 @@ pub const TOKEN_COOKIE: &str = "__Host-pontoon-token";
 /// trigger one for each of the 1,300 that fit into a header list of 64 KiB.
 pub const COOKIES_MAX: usize = 4;
 
-/// The values of our cookies in one request.
+/// Identifies the session cookie of one function and owner (C-RID-7). It is displayed as that cookie's name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Scope(pub u64);
+
+impl fmt::Display for Scope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{COOKIE_NAME}-{:016x}", self.0)
+    }
+}
+
+/// The cookies of functions and owners in a request, in order, each with its id if that is valid.
+pub fn scoped(headers: &HeaderMap) -> impl Iterator<Item = (Scope, Option<RequestId>)> {
+    let all = headers.get_all(COOKIE).into_iter().flat_map(pairs);
+    all.filter_map(scoped_cookie)
+        .map(|(scope, value)| (scope, parse_id(value)))
+}
+
+fn scoped_cookie(pair: &[u8]) -> Option<(Scope, &[u8])> {
+    let rest = pair
+        .trim_ascii_start()
+        .strip_prefix(COOKIE_NAME.as_bytes())?;
+    let (digits, rest) = rest.strip_prefix(b"-")?.split_at_checked(16)?;
+    let scope = u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()?;
+    Some((Scope(scope), value_of(rest, "")?))
+}
+
+fn parse_id(value: &[u8]) -> Option<RequestId> {
+    str::from_utf8(value).ok()?.parse().ok()
+}
+
+/// The values of [`COOKIE_NAME`] in one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cookies {
     /// Whether a non-empty one was sent.
@@ -36,8 +67,7 @@ impl Cookies {
         let values = headers.get_all(COOKIE).into_iter().flat_map(pairs);
         for value in values.filter_map(our_cookie).filter(|v| !v.is_empty()) {
             found.named = true;
-            let id = std::str::from_utf8(value).ok().and_then(|v| v.parse().ok());
-            if let Some(id) = id
+            if let Some(id) = parse_id(value)
                 && found.ids.len() < COOKIES_MAX
             {
                 found.ids.push(id);
@@ -92,13 +122,15 @@ pub fn drop_ours(headers: &mut HeaderMap) {
     drop_named(headers, &[COOKIE_NAME, TOKEN_COOKIE]);
 }
 
-/// As [`drop_ours`], but keeps the session's cookie.
+/// As [`drop_ours`], but keeps [`COOKIE_NAME`].
 pub fn drop_token(headers: &mut HeaderMap) {
     drop_named(headers, &[TOKEN_COOKIE]);
 }
 
 fn drop_named(headers: &mut HeaderMap, names: &[&str]) {
-    let is_named = |pair: &[u8]| names.iter().any(|name| value_of(pair, name).is_some());
+    let is_named = |pair: &[u8]| {
+        scoped_cookie(pair).is_some() || names.iter().any(|name| value_of(pair, name).is_some())
+    };
     let ours = |value: &HeaderValue| pairs(value).any(is_named);
     if !headers.get_all(COOKIE).iter().any(ours) {
         return;

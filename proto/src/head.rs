@@ -6,7 +6,7 @@
 //!
 //! It uses only `http` types, so it is independent of the HTTP version.
 
-use crate::cookies::Cookies;
+use crate::cookies::{self, Cookies};
 use crate::fault::Fault;
 use crate::id::{FunctionId, RequestId, VersionId};
 pub use crate::names::*;
@@ -29,7 +29,7 @@ pub struct Head<'a> {
     pub version: Result<Option<VersionId>, Fault>,
     /// The requested session, from the source with the highest precedence that names one.
     pub session: Wanted,
-    /// The ids in our cookies, in order; also set when a header decides, for C-RSP-3.
+    /// The ids in the cookies `nvcf-request-id`, in order; also set when a header decides, for C-RSP-3.
     pub cookies: Vec<RequestId>,
     /// The request has the header [`WORKER`].
     pub chooses_worker: bool,
@@ -50,7 +50,7 @@ pub struct Head<'a> {
 pub enum Wanted {
     /// The session that a header or a WebSocket protocol item names.
     Named(RequestId),
-    /// The session of a cookie, if it still exists; [`Head::cookies`] has the ids.
+    /// The session of a cookie, if it still exists; [`Head::cookies`] and [`cookies::scoped`] have the ids.
     Cookie,
     /// No valid id was sent: the pinned session, or a new one.
     Any,
@@ -101,12 +101,13 @@ impl<'a> Head<'a> {
                     Wanted::Any
                 }
             },
-            None if cookies.named && cookies.ids.is_empty() => {
-                ignored.request_id = true;
+            None if !cookies.ids.is_empty() || cookies::scoped(headers).next().is_some() => {
+                Wanted::Cookie
+            }
+            None => {
+                ignored.request_id = cookies.named;
                 Wanted::Any
             }
-            None if cookies.named => Wanted::Cookie,
-            None => Wanted::Any,
         };
         let absorb = match said(lines.absorb, ABSORB) {
             Some(text) if text.eq_ignore_ascii_case(b"true") => true,

@@ -37,6 +37,8 @@ pub struct Caller {
 pub enum SessionScope {
     /// All of them.
     Tenant,
+    /// Also those that the key's own tokens have opened. Only for a call that sends the session's id.
+    Minter,
     /// A session token: those that tokens of the same owner have opened.
     Subject,
     /// A session token for one session, which the call always names. That may be a private session of the minting key, whose
@@ -241,6 +243,11 @@ impl Caller {
             _ => None,
         };
         key.map_or(&[], |key| &key.allow)
+    }
+
+    /// Whether it is a key that may mint session tokens, and acts for itself.
+    pub fn may_mint(&self) -> bool {
+        matches!(&self.credential, Credential::Key(key, KeyUser::Holder | KeyUser::InHeader(_)) if key.may_mint)
     }
 
     /// Whether it has no credential, and runs as a public key.
@@ -456,7 +463,7 @@ fn owner(parts: &[&[u8]]) -> Owner {
 }
 
 /// The user whom a key's owner has named, in a session token or a header.
-fn named_by(front_end: Owner, subject: &str) -> Owner {
+pub fn named_by(front_end: Owner, subject: &str) -> Owner {
     owner(&[b"session token", &front_end.0, subject.as_bytes()])
 }
 

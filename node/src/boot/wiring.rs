@@ -386,6 +386,7 @@ impl Parts {
             balancer: Arc::new(self.balancer.clone()),
             budgets: self.activity.budgets.clone(),
             in_flight: self.in_flight.clone(),
+            strict_pins: Arc::default(),
             absences: super::absences::watch(self, self.drain.stages().listener()),
             installer: self.config.clients.installer.then(|| {
                 let url = self.config.public_addresses().url;

@@ -257,6 +257,9 @@ pub struct User {
     /// Set for a session token: empty, or the owner of the minting key if the token grants one session.
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub token_scope: ::core::option::Option<::prost::bytes::Bytes>,
+    /// It may also use the sessions of its key's tokens.
+    #[prost(bool, tag = "5")]
+    pub is_minter: bool,
 }
 /// The session that a connection's calls share if they name none.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -277,6 +280,9 @@ pub struct Pin {
     pub is_strict: bool,
     #[prost(bool, tag = "7")]
     pub has_grpc_calls: bool,
+    /// Its client has sent the session's id, so that only health checks and the like use it.
+    #[prost(bool, tag = "8")]
+    pub has_ended: bool,
 }
 /// A session that a connection has joined.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -41,6 +41,8 @@ pub struct Context<J: SessionService> {
     pub balancer: Arc<dyn Balance>,
     /// The calls that an operator can end.
     pub in_flight: Arc<InFlight>,
+    /// The pins that a call with their session's id ends.
+    pub strict_pins: Arc<super::StrictPins>,
     /// What the limited users have spent.
     pub budgets: pontoon_health::Budgets,
     /// The steps of a reload that calls wait for.

@@ -45,12 +45,6 @@ pub(super) enum ErrorBody {
 pub(crate) struct Extras {
     /// The session, if the call was bound to one (C-RSP-1).
     pub session: Option<RequestId>,
-    /// The session's cookie has not been sent on this connection yet (C-RSP-2).
-    pub cookie: bool,
-    /// The attributes of our cookies on this connection.
-    pub attributes: &'static str,
-    /// Whether to clear the client's cookie (C-RSP-3).
-    pub clear_cookie: bool,
     /// The opaque id of an internal error, which is in the log.
     pub log_id: Option<u64>,
 }
@@ -123,10 +117,7 @@ pub(crate) fn render(fault: Fault, format: &ReplyFormat<'_>, extras: Extras) -> 
         headers.insert(RETRY_AFTER, HeaderValue::from(seconds));
     }
     if let Some(id) = extras.session {
-        headers::for_client(headers, id, extras.cookie.then_some(extras.attributes));
-    }
-    if extras.clear_cookie {
-        headers::clear_cookie(headers, extras.attributes);
+        headers::for_client(headers, id);
     }
     if format.dialect == Dialect::Plain {
         headers::date(headers);
@@ -329,40 +320,12 @@ mod tests {
         let id = "67e55044-10b1-826f-9247-bb680e5fe0c8".parse().unwrap();
         let extras = Extras {
             session: Some(id),
-            cookie: true,
-            attributes: "Path=/; SameSite=Lax",
             ..Extras::default()
         };
         for content_type in ["application/grpc", "text/plain"] {
             let answer = render(Fault::WorkerLost, &format("GET", content_type), extras);
             assert_eq!(header(&answer, "nvcf-reqid"), id.to_string());
-            assert_eq!(
-                header(&answer, "set-cookie"),
-                "nvcf-request-id=67e55044-10b1-826f-9247-bb680e5fe0c8; Path=/; SameSite=Lax"
-            );
         }
-    }
-
-    #[test]
-    fn c_rsp_3_a_dead_session_clears_both_forms_of_the_cookie() {
-        let extras = Extras {
-            clear_cookie: true,
-            attributes: "Path=/; SameSite=Lax",
-            ..Extras::default()
-        };
-        let answer = render(
-            Fault::SessionNotFound,
-            &format("GET", "application/grpc"),
-            extras,
-        );
-        let cookies: Vec<_> = answer.headers().get_all("set-cookie").iter().collect();
-        assert_eq!(
-            cookies,
-            [
-                "nvcf-request-id=; Max-Age=0",
-                "nvcf-request-id=; Max-Age=0; Path=/; SameSite=Lax"
-            ]
-        );
     }
 
     #[test]

@@ -651,15 +651,16 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
                 prepared.located.envelope_key,
             );
         }
-        let cookie = match prepared.located.backend {
-            Backend::Stateless(_) => None,
-            _ => self.call.cookie(prepared.located.id),
-        };
-        headers::for_client(headers, prepared.located.id, cookie);
+        let has_session = !matches!(prepared.located.backend, Backend::Stateless(_));
+        headers::for_client(headers, prepared.located.id);
+        let has_cookie = has_session
+            && self
+                .progress
+                .set_cookies(self.call, headers, Some(prepared.located.id));
         if prepared.request.kind != CallKind::Grpc {
             headers::date(headers);
             let sets_cookie =
-                cookie.is_some() && matches!(self.call.parts.method, Method::GET | Method::HEAD);
+                has_cookie && matches!(self.call.parts.method, Method::GET | Method::HEAD);
             // A worker behind a browser link doesn't know that its users are authenticated.
             if sets_cookie || prepared.source == CredentialSource::Cookie {
                 caching::keep_private(headers);

@@ -43,14 +43,10 @@ pub(super) async fn run<J: SessionService>(
     match ended {
         Ok(Ok(has_left)) => return has_left,
         Ok(Err(fault)) => {
-            let extras = Extras {
-                session: None,
-                cookie: false,
-                attributes: "",
-                clear_cookie: false,
-                log_id: None,
-            };
-            exchange.answer(fault::render(fault, &ReplyFormat::of(parts), extras), None);
+            exchange.answer(
+                fault::render(fault, &ReplyFormat::of(parts), Extras::default()),
+                None,
+            );
         }
         Err(_silent) => drop(exchange.interrupt()),
     }

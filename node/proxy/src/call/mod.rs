@@ -41,6 +41,7 @@ pub(crate) mod wasted_calls;
 pub use absences::Absences;
 pub use body::buffer_budget::BufferBudget;
 pub(crate) use connection::Connection;
+pub use connection::StrictPins;
 pub(crate) use connection::{Due, SessionHold};
 pub use context::{CatalogReplica, Context};
 pub use in_flight::InFlight;
@@ -68,7 +69,7 @@ use pontoon_net::{clock, random, tasks};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Head;
 use pontoon_proto::head::KEEPALIVE;
-use pontoon_proto::id::{RequestId, VersionId};
+use pontoon_proto::id::VersionId;
 use pontoon_proto::{cookies, key};
 use pontoon_scheduler::SessionService;
 use progress::Progress;
@@ -134,12 +135,6 @@ impl<J: SessionService> Call<'_, J> {
     /// When it passed its limits, if that was in a process that a reload has replaced.
     fn admitted_at(&self) -> Option<Instant> {
         self.parts.extensions.get::<Arrival>()?.admitted_at
-    }
-
-    /// The attributes of a session's cookie, if this connection has not received the cookie yet.
-    fn cookie(&self, id: RequestId) -> Option<&'static str> {
-        let is_due = self.connection.needs_cookie(id);
-        is_due.then(|| self.cx.cookies.attributes(self.origin.tls))
     }
 }
 

@@ -5,11 +5,13 @@ use super::exchange::Exchange;
 use super::exchange::responder::Responder;
 use super::fault::{self, ErrorBody, Extras, ReplyFormat};
 use super::local::probe;
+use super::rewrite::set_cookies::CookieUpdate;
 use super::rewrite::{call_id, cors, headers};
 use super::stop::{CallError, Reason, Stop};
 use super::wasted_calls::WastedCalls;
 use super::{Call, budget};
 use crate::telemetry::access_log::AccessLog;
+use http::HeaderMap;
 use http::header::{CACHE_CONTROL, HeaderValue, ORIGIN, WWW_AUTHENTICATE};
 use pontoon_auth::{Caller, Rejected};
 use pontoon_health::Ending;
@@ -24,6 +26,7 @@ pub(super) struct Progress<'a> {
     error_body: ErrorBody,
     /// The session that the call is in, or else asks for.
     session: Option<RequestId>,
+    pub(super) cookies: CookieUpdate,
 }
 
 impl<'a> Progress<'a> {
@@ -32,6 +35,7 @@ impl<'a> Progress<'a> {
             log,
             error_body: ErrorBody::Text,
             session: None,
+            cookies: CookieUpdate::default(),
         };
         progress.wants(call.head.session);
         progress.use_json_errors_if(!call.head.names_a_function() && call.route.is_openai());
@@ -65,6 +69,21 @@ impl<'a> Progress<'a> {
         self.session = Some(id);
         self.log.session = Some(id);
         self.log.version = Some(version);
+    }
+
+    /// Updates the client's cookies, and returns whether it has. Those of a session are sent once on each connection.
+    pub(super) fn set_cookies<J: SessionService>(
+        &self,
+        call: &Call<'_, J>,
+        headers: &mut HeaderMap,
+        session: Option<RequestId>,
+    ) -> bool {
+        let session = session.filter(|id| call.connection.needs_cookie(*id));
+        self.cookies.apply(
+            headers,
+            session,
+            call.cx.cookies.attributes(call.origin.tls),
+        )
     }
 
     /// Counts the finished call for the throttling of its connection.
@@ -161,15 +180,8 @@ impl<'a> Progress<'a> {
         if error.fault == Fault::DirectoryUnavailable && call.cx.catalog.is_withdrawn() {
             call.connection.mark_rejected();
         }
-        let cookie = error
-            .session
-            .filter(|_| !error.is_stateless)
-            .and_then(|id| call.cookie(id));
         let extras = Extras {
             session: error.session,
-            cookie: cookie.is_some(),
-            attributes: call.cx.cookies.attributes(call.origin.tls),
-            clear_cookie: error.clear_cookie,
             log_id,
         };
         let mut format = ReplyFormat::of(call.parts);
@@ -197,6 +209,17 @@ impl<'a> Progress<'a> {
             _ => explanation.as_deref(),
         };
         let mut response = fault::render(error.fault, &format, extras);
+        self.cookies.deletes_common |= error.clear_cookie;
+        let own = self
+            .cookies
+            .scope
+            .filter(|own| error.clear_own_cookie && !self.cookies.deleted.contains(own));
+        self.cookies.deleted.extend(own);
+        self.set_cookies(
+            call,
+            response.headers_mut(),
+            error.session.filter(|_| !error.is_stateless),
+        );
         self.log.reason = error.reason.logged().or(self.log.reason);
         if self.error_body == ErrorBody::Json {
             call_id::add(response.headers_mut(), self.log);

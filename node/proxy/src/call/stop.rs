@@ -30,6 +30,8 @@ pub(crate) struct CallError {
     pub(crate) is_stateless: bool,
     /// The client's cookie names a session that has ended (C-RSP-3).
     pub(crate) clear_cookie: bool,
+    /// So does the cookie of its function and owner.
+    pub(crate) clear_own_cookie: bool,
     pub(crate) reason: Reason,
 }
 
@@ -80,6 +82,7 @@ impl CallError {
             session: None,
             is_stateless: false,
             clear_cookie: false,
+            clear_own_cookie: false,
             reason,
         }
     }

@@ -26,8 +26,9 @@ pub(super) fn encode(
         tenant: id_bytes(tenant.to_bytes()),
         owner: id_bytes(owner.0),
         function: id_bytes(function.to_bytes()),
+        is_minter: reach == SessionScope::Minter,
         token_scope: match reach {
-            SessionScope::Tenant => None,
+            SessionScope::Tenant | SessionScope::Minter => None,
             SessionScope::Subject => Some(id_bytes(None)),
             SessionScope::Granted(minter) => Some(id_bytes(minter.0)),
         },
@@ -42,6 +43,7 @@ pub(crate) fn decode(user: Option<&pb::User>) -> Option<User> {
         owner: owner(&user.owner)?,
         function: FunctionId::from_slice(&user.function)?,
         reach: match user.token_scope.as_deref() {
+            None if user.is_minter => SessionScope::Minter,
             None => SessionScope::Tenant,
             Some([]) => SessionScope::Subject,
             Some(minter) => SessionScope::Granted(owner(minter)?),

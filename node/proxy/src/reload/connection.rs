@@ -40,7 +40,11 @@ pub(super) fn adopt(
 ) -> Option<Adopted> {
     let cx = Arc::clone(&active.cx);
     let registry = Arc::clone(&active.registry);
-    let connection = Connection::restore(snapshot, cx.counters.new_connections.enter())?;
+    let connection = Connection::restore(
+        snapshot,
+        cx.counters.new_connections.enter(),
+        &cx.strict_pins,
+    )?;
     registry
         .connections
         .lock()

@@ -1,7 +1,7 @@
 //! The traits through which calls open, resume and end sessions. Tests of `call` implement them without a cluster.
 
 use crate::admission::CallRequest;
-use pontoon_auth::SessionScope;
+use pontoon_auth::{SessionScope, named_by};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RequestId, VersionId};
 use pontoon_raft::directory::Directory;
@@ -49,9 +49,19 @@ impl Relation {
                 Self::Foreign
             }
             Some(session) if !request.allows(session.version) => Self::OtherVersion,
-            Some(_) => {
+            Some(session) => {
                 let may_use = match request.reach {
                     SessionScope::Tenant => directory.is_open_to(id, request.owner),
+                    SessionScope::Minter => {
+                        let subject = session
+                            .credential
+                            .as_ref()
+                            .and_then(|one| one.subject.as_deref());
+                        directory.is_open_to(id, request.owner)
+                            || subject.is_some_and(|subject| {
+                                directory.is_opened_by(id, named_by(request.owner, subject))
+                            })
+                    }
                     SessionScope::Subject => directory.is_opened_by(id, request.owner),
                     SessionScope::Granted(key) => {
                         directory.is_open_to(id, request.owner) || directory.is_open_to(id, key)

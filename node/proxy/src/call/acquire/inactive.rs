@@ -28,7 +28,7 @@ impl<J: SessionService> Lookup<'_, J> {
     /// Whether the call belongs to a live session on one of its versions, by local state.
     fn has_session(&self) -> bool {
         let is_usable = |id: &RequestId| self.is_usable(*id);
-        let cookies = &self.head.cookies;
+        let cookies = Vec::from_iter(self.cookies());
         let is_shared = || {
             self.cx
                 .sessions

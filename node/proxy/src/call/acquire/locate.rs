@@ -3,16 +3,18 @@
 //! ```text
 //! header or protocol item   that session, even on a connection that is pinned to another
 //! name                      the session with that name; see `named`
-//! cookie
+//! cookie                    `nvcf-request-id`, and then that of the function and owner; see `jar`
 //!   live and usable         that session
 //!   of another function     ignored
 //!   ended                   ignored if there is a live pin, or for a browser navigation;
 //!                           replaced if a link's cookie authenticates the call;
 //!                           otherwise the error "no existing session found"
-//! pin                       that session; if it has ended, ignored, or one error for gRPC with `--pin strict`
+//! pin                       that session, unless the pin is strict and the client has sent its id;
+//!                           if the session has ended, ignored, or one error for gRPC with `--pin strict`
 //! none                      a new session; concurrent calls with one key share the open
 //! ```
 
+use super::jar::Jar;
 use crate::call::connection::pin::Key;
 use crate::call::connection::{Connection, Failed, Joining, Pinned, SessionHold};
 use crate::call::context::Context;
@@ -63,6 +65,11 @@ pub(crate) struct Lookup<'a, J: SessionService> {
     pub(crate) is_navigation: bool,
     /// A link's cookie has authenticated the call, and it is not absorbed.
     pub(crate) is_signed_in: bool,
+    /// A library makes this call by itself, for the health or the metadata of the server. It may use a pin that has ended.
+    pub(crate) is_check: bool,
+    /// The session in `nvcf-reqid`, if that decides.
+    pub(crate) sent_id: Option<RequestId>,
+    pub(crate) jar: Jar<'a>,
 }
 
 /// The destination of a call.
@@ -148,10 +155,10 @@ impl<J: SessionService> Lookup<'_, J> {
     async fn release(&self) -> Result<(), CallError> {
         let sessions = &self.cx.sessions;
         let cookies = &self.head.cookies;
-        let named: &[RequestId] = match &self.head.session {
-            Wanted::Named(id) => std::slice::from_ref(id),
-            Wanted::Cookie => cookies,
-            Wanted::Any => &[],
+        let named = &match self.head.session {
+            Wanted::Named(id) => vec![id],
+            Wanted::Cookie => Vec::from_iter(self.cookies()),
+            Wanted::Any => Vec::new(),
         };
         for id in named.iter().filter(|id| id.region().is_some()) {
             let mut released = if_found(sessions.release(*id, &self.request).await)?;
@@ -165,7 +172,7 @@ impl<J: SessionService> Lookup<'_, J> {
             }
         }
         let has_ended = !cookies.is_empty() && named.iter().all(|id| cookies.contains(id));
-        let clear_cookie = has_ended && !self.has_foreign_cookie();
+        let clear_cookie = has_ended && !self.has_foreign(cookies);
         Err(self.not_found(named, clear_cookie).await)
     }
 
@@ -183,6 +190,10 @@ impl<J: SessionService> Lookup<'_, J> {
         };
         CallError {
             clear_cookie,
+            clear_own_cookie: self
+                .jar
+                .own
+                .is_some_and(|own| ids.contains(&own) && !self.has_foreign(&[own])),
             ..CallError::because(Fault::SessionNotFound, reason)
         }
     }
@@ -209,8 +220,7 @@ impl<J: SessionService> Lookup<'_, J> {
 
     /// The first cookie that names a live session of this tenant, function and version.
     async fn find_by_cookie(&self) -> Search<J::Handle> {
-        let cookies = &self.head.cookies;
-        for &id in cookies.iter() {
+        for id in self.cookies() {
             if self.is_usable(id)
                 && let Some(located) = self
                     .join(id)
@@ -226,25 +236,45 @@ impl<J: SessionService> Lookup<'_, J> {
             _ => {}
         }
         // This replica may lag: only the home region's directory can confirm that a session has ended.
-        for &id in cookies.iter() {
+        for id in self.cookies().filter(|id| !self.jar.has_for_other(*id)) {
             if let Some(located) = self.join(id).await? {
                 return Ok(Some(located));
             }
         }
-        let is_foreign = self.has_foreign_cookie();
-        if self.is_signed_in && !is_foreign {
-            self.locate_successor().await.map(Some)
-        } else if self.is_navigation || is_foreign {
+        // The common cookie may be another function's or user's, so it counts only if the client has no other.
+        let common = &self.head.cookies;
+        let ended = if self.jar.is_empty() {
+            common
+        } else {
+            self.jar.own.as_slice()
+        };
+        if ended.is_empty() || self.has_foreign(ended) {
+            Ok(None)
+        } else if self.is_signed_in {
+            self.locate_successor(ended).await.map(Some)
+        } else if self.is_navigation {
             Ok(None)
         } else {
-            Err(self.not_found(cookies, true).await)
+            Err(self.not_found(ended, common.contains(&ended[0])).await)
         }
+    }
+
+    /// The sessions that the call's cookies name, in the order of their precedence.
+    pub(super) fn cookies(&self) -> impl Iterator<Item = RequestId> {
+        let common = &self.head.cookies;
+        common
+            .iter()
+            .copied()
+            .chain(self.jar.own.filter(|own| !common.contains(own)))
     }
 
     /// Finds or opens the session that replaces the ended one of a page (C-RID-6b). The page's concurrent requests all get that
     /// one, because they ask for the same id prefix.
-    fn locate_successor(&self) -> BoxFuture<'_, Result<Located<J::Handle>, CallError>> {
-        let prefix = self.caller.successor_of(&self.head.cookies);
+    fn locate_successor(
+        &self,
+        ended: &[RequestId],
+    ) -> BoxFuture<'_, Result<Located<J::Handle>, CallError>> {
+        let prefix = self.caller.successor_of(ended);
         let successor = Self {
             request: CallRequest {
                 shared: prefix,
@@ -269,14 +299,14 @@ impl<J: SessionService> Lookup<'_, J> {
 
     /// Whether a cookie names a live session of another function on the same origin. Clearing the cookie would lose that
     /// session (H-31).
-    fn has_foreign_cookie(&self) -> bool {
+    fn has_foreign(&self, cookies: &[RequestId]) -> bool {
         let is_foreign = |id: &RequestId| {
             matches!(
                 self.relation(*id),
                 Relation::Foreign | Relation::OtherVersion
             )
         };
-        self.head.cookies.iter().any(is_foreign)
+        cookies.iter().any(is_foreign)
     }
 
     pub(super) fn is_of_another_owner(&self, id: RequestId) -> bool {
@@ -289,7 +319,7 @@ impl<J: SessionService> Lookup<'_, J> {
 
     pub(crate) fn pinned(&self) -> Pinned<J::Handle> {
         if self.pins {
-            self.connection.pinned(&self.key)
+            self.connection.pinned(&self.key, self.is_check)
         } else {
             Pinned::No
         }
@@ -394,7 +424,9 @@ impl<J: SessionService> Lookup<'_, J> {
                 connection.with_pins(|pins| match pinned {
                     None | Some((_, Pin::Never)) => pins.failed(&key),
                     Some((id, pin)) => {
-                        pins.opened(&key, id, pin == Pin::Strict, request.kind == CallKind::Grpc)
+                        let strict =
+                            (pin == Pin::Strict).then(|| cx.strict_pins.register(id, &key));
+                        pins.opened(&key, id, strict, request.kind == CallKind::Grpc)
                     }
                 });
             }
@@ -497,7 +529,11 @@ impl<J: SessionService> Lookup<'_, J> {
         id: RequestId,
         request: &CallRequest,
     ) -> Result<SessionHold<J::Handle>, Fault> {
-        let key = &self.key;
+        // A call with a cookie must not share the resume of one that may enter more sessions.
+        let key = &Key {
+            reach: request.reach,
+            ..self.key.clone()
+        };
         for _ in 0..ATTEMPTS {
             let resume = {
                 let cx = self.cx.clone();
@@ -550,7 +586,7 @@ impl<J: SessionService> Lookup<'_, J> {
         let id = held.joined.id();
         self.registration.set_id(id);
         let is_identified =
-            self.head.session == Wanted::Named(id) || self.head.cookies.contains(&id);
+            self.head.session == Wanted::Named(id) || self.cookies().any(|one| one == id);
         if is_identified {
             held.joined.mark_identified();
         }

@@ -2,12 +2,15 @@
 //!
 //! [`request`] builds the lookup. [`wanted`] decides which session is meant, and [`locate`] finds or opens it, unless the call is
 //! [`stateless`]. A session may be [`named`], or on an [`inactive`] version. A [`keepalive`] keeps it for a client that makes no calls.
+//! The [`jar`] has a client's cookies, and a [`sent_id`] ends those and its pin.
 
 pub(super) mod inactive;
+mod jar;
 mod keepalive;
 pub(super) mod locate;
 mod named;
 pub(super) mod request;
+mod sent_id;
 mod stateless;
 pub(super) mod wanted;
 
@@ -60,7 +63,7 @@ pub(super) async fn acquire<J: SessionService>(
     log_model(call, progress.log, &lookup.request, terms, narrowed, body);
     let is_stateless = lookup.choose_stateless(&call.parts.headers);
     if call.is_absorbed() {
-        return Err(Box::pin(absorb(call, &mut lookup, terms, is_stateless, progress.log)).await);
+        return Err(Box::pin(absorb(call, &mut lookup, terms, is_stateless, progress)).await);
     }
     progress.log.admitted_at = Some(since);
     let request = &mut lookup.request;
@@ -68,7 +71,13 @@ pub(super) async fn acquire<J: SessionService>(
         if request.name.is_some() && call.parts.headers.contains_key(KEEPALIVE) {
             Box::pin(lookup.check_name(&call.parts.headers)).await?;
         }
-        lookup.locate().await
+        // The pin ends before a concurrent call can use it, or else as soon as its open has completed.
+        lookup.end_pin();
+        let located = lookup.locate().await;
+        lookup.end_pin();
+        progress.cookies =
+            lookup.cookie_update(call.parts, located.as_ref().ok().map(|one| one.version));
+        located
     } else if request.unslotted && request.kind == CallKind::Grpc {
         Box::pin(stateless::assign_or_queue(call, request, body))
             .await
@@ -179,23 +188,27 @@ async fn absorb<J: SessionService>(
     lookup: &mut Lookup<'_, J>,
     terms: &CallSettings,
     is_stateless: bool,
-    log: &mut AccessLog,
+    progress: &mut Progress<'_>,
 ) -> Stop {
     let keepalive = Keepalive::of(call.parts);
     // Only one that may need a slot counts as a call of its function.
     let may_open = !is_stateless
         && !matches!(lookup.head.session, Wanted::Named(_))
         && keepalive.is_none_or(|kind| kind == Keepalive::Open);
-    log.admitted_at = may_open.then_some(lookup.request.began);
+    progress.log.admitted_at = may_open.then_some(lookup.request.began);
     let absorbed = match keepalive {
         _ if is_stateless => return Fault::NoSessions.into(),
         Some(keepalive) => lookup.keep_alive(keepalive).await,
         None => lookup.absorb(&call.parts.method).await,
     };
+    progress.cookies = lookup.cookie_update(call.parts, None);
     let mut response = Response::new(Bytes::new());
     let headers = response.headers_mut();
     match absorbed {
-        Ok(Some(id)) => headers::for_client(headers, id, call.cookie(id)),
+        Ok(Some(id)) => {
+            headers::for_client(headers, id);
+            progress.set_cookies(call, headers, Some(id));
+        }
         Ok(None) => {}
         Err(error) => return explain_timeout(error, lookup).into(),
     }

@@ -1,5 +1,6 @@
 //! Builds a call's request for a worker, and the lookup of its session.
 
+use super::jar::Jar;
 use super::locate::Lookup;
 use super::wanted;
 use crate::call::Call;
@@ -8,7 +9,8 @@ use crate::call::rewrite::{forwarded, request_head};
 use crate::call::select::admit::{self, CallSettings};
 use crate::call::select::browser;
 use http::header::ORIGIN;
-use pontoon_auth::Caller;
+use pontoon_auth::{Caller, SessionScope};
+use pontoon_health::is_grpc_probe;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{Dialect, Head, Wanted};
 use pontoon_scheduler::{CallRequest, Eligible, SessionService, WaitLimits};
@@ -30,6 +32,10 @@ pub(super) fn lookup<'a, J: SessionService>(
         cookies: call.head.cookies.clone(),
         ..call.head
     };
+    let jar = Jar::read(&call.parts.headers, caller, terms.function.id, &catalog);
+    if head.session == Wanted::Cookie && head.cookies.is_empty() && jar.own.is_none() {
+        head.session = Wanted::Any;
+    }
     let name = wanted::choose(&mut head, call.parts, caller, terms, &catalog)?;
     let is_routed = name.is_some()
         || terms
@@ -57,7 +63,17 @@ pub(super) fn lookup<'a, J: SessionService>(
             .budgets
             .of(&catalog, caller.tenant, caller.owner, caller.subject())
     });
+    let sent_id = match call.head.session {
+        Wanted::Named(id) if head.session == call.head.session => Some(id),
+        _ => None,
+    };
+    let path = call.parts.uri.path();
     let request = CallRequest {
+        reach: if sent_id.is_some() && caller.may_mint() {
+            SessionScope::Minter
+        } else {
+            caller.reach()
+        },
         private: admit::any_private(&terms.versions),
         named: version.is_some(),
         shared,
@@ -75,12 +91,15 @@ pub(super) fn lookup<'a, J: SessionService>(
             version,
             tenant: request.tenant,
             owner: request.owner,
-            reach: request.reach,
+            reach: caller.reach(),
             forwarded_for: forwarded::hash(&call.parts.headers),
         },
         pins: terms.pins && !head.absorb && kind != CallKind::Upgrade && !request.is_shared(),
         is_navigation: head.session == Wanted::Cookie && browser::is_navigation(call.parts),
         is_signed_in: false,
+        is_check: is_grpc_probe(path) || path == "/health" || path.starts_with("/v2/health/"),
+        sent_id,
+        jar,
         head,
         request,
     })

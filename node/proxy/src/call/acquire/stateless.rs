@@ -37,7 +37,7 @@ impl<J: SessionService> Lookup<'_, J> {
         let has_session = wants_session && !headers.contains_key(SESSION_OPTIONAL)
             || self.head.session != Wanted::Any
             || self.caller.granted_session().is_some()
-            || !matches!(self.connection.pinned(&self.key), Pinned::No);
+            || !matches!(self.connection.pinned(&self.key, self.is_check), Pinned::No);
         let random = u64::from_le_bytes(random::bytes());
         let drawn = pontoon_scheduler::draw(&catalog, self.key.function, versions, random);
         let is_stateless =

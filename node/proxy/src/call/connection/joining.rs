@@ -58,8 +58,8 @@ pub(in crate::call) enum Pinned<M> {
 
 impl<M: SessionHandle> Connection<M> {
     /// The state of the pin with this key.
-    pub(in crate::call) fn pinned(&self, key: &pin::Key) -> Pinned<M> {
-        match self.state().pins.get(key) {
+    pub(in crate::call) fn pinned(&self, key: &pin::Key, is_check: bool) -> Pinned<M> {
+        match self.state().pins.for_call(key, is_check) {
             None => Pinned::No,
             Some(Pin::Session(id)) => Pinned::Session(*id),
             Some(Pin::Opening(open)) => open.upgrade().map_or(Pinned::No, Pinned::Opening),

@@ -204,8 +204,10 @@ impl<M: SessionHandle> Membership<M> {
             SessionScope::Subject => {
                 (own.owner, own.reach) == (request.owner, SessionScope::Subject)
             }
-            SessionScope::Tenant | SessionScope::Granted(_) => {
-                own.owner == request.owner || !request.private
+            SessionScope::Tenant | SessionScope::Minter | SessionScope::Granted(_) => {
+                let reaches_as_far =
+                    own.reach != SessionScope::Minter || request.reach == own.reach;
+                own.owner == request.owner && reaches_as_far || !request.private
             }
         };
         own.tenant == request.tenant

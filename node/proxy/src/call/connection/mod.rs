@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | [`calls`], [`abandoned`] | count its open calls, and a flood of resets |
 //! | [`memberships`] | stay in the sessions that it has joined |
-//! | [`pin`], [`joining`] | find the session for calls without a request id, and share its open |
+//! | [`pin`], [`strict_pins`], [`joining`] | find the session for calls without a request id, and share its open |
 //! | [`cookies`] | send each session's cookie once |
 //! | [`silence`] | suspend the sessions of a silent client, whose requests then wait at [`Gates`] |
 //! | [`rebalance`] | decide whether the client should move to another region |
@@ -20,10 +20,12 @@ mod rebalance;
 mod retired;
 mod silence;
 mod snapshot;
+mod strict_pins;
 
 pub(super) use joining::{Failed, Joining, Pinned};
 pub(crate) use memberships::SessionHold;
 pub(crate) use rebalance::Due;
+pub use strict_pins::StrictPins;
 
 use super::cached_auth::CachedAuth;
 use super::gates::{Gate, Gates};

@@ -9,35 +9,17 @@
 //!    └──────forget──────┘   a failed open is not cached
 //! ```
 
+pub(crate) use super::strict_pins::Key;
+
+use super::strict_pins::{StrictPin, StrictPins};
 use crate::call::user;
-use pontoon_auth::SessionScope;
-use pontoon_proto::id::{FunctionId, RequestId, TenantId, VersionId};
+use pontoon_proto::id::{RequestId, VersionId};
 use pontoon_proto::reload::{self as pb, id_bytes};
-use pontoon_raft::directory::command::Owner;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The maximum number of pins per connection. At about 200 B per pin, a connection uses up to 200 KiB.
 const PINS_MAX: usize = 1024;
-
-/// The fields that must be equal for two calls of one connection to share a session.
-///
-/// The key includes the owner, so that two users on one connection never share a session by accident. It excludes the token, so
-/// that a refreshed token keeps its session.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Key {
-    /// The function called.
-    pub function: FunctionId,
-    /// The version as it was sent, not as it was chosen.
-    pub version: Option<VersionId>,
-    /// The account.
-    pub tenant: TenantId,
-    /// The user of the caller's credential.
-    pub owner: Owner,
-    /// The sessions that the credential may use.
-    pub reach: SessionScope,
-    /// A hash of the headers in which a proxy names its client. They need no trust, because they only separate.
-    pub forwarded_for: u64,
-}
 
 /// The session or open that the calls with one key share.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,8 +36,8 @@ pub(crate) struct Entry<O> {
     pub pin: Pin<O>,
     /// The last call with its key had the session's id or cookie, so the client doesn't rely on the pin.
     pub is_identified: bool,
-    /// The session's version has `--pin strict`.
-    is_strict: bool,
+    /// Set if the session's version has `--pin strict`.
+    strict: Option<StrictPin>,
     has_grpc_calls: bool,
     /// The value of [`Pins::uses`] at its last use.
     used: u64,
@@ -64,7 +46,12 @@ pub(crate) struct Entry<O> {
 impl<O> Entry<O> {
     /// Whether a gRPC client relies on it, and must learn of its session's end (C-PIN-3b).
     pub(crate) fn is_strict_for_grpc(&self) -> bool {
-        self.is_strict && self.has_grpc_calls
+        self.strict.is_some() && self.has_grpc_calls
+    }
+
+    /// Whether its client has sent the session's id, so that only checks still use it (C-PIN-5).
+    fn has_ended(&self) -> bool {
+        self.strict.as_ref().is_some_and(StrictPin::has_ended)
     }
 }
 
@@ -94,14 +81,23 @@ impl<O> Pins<O> {
         self.by_key.get(key).map(|entry| &entry.pin)
     }
 
+    /// The pin for a call. Only a check may use one that has ended.
+    pub(crate) fn for_call(&self, key: &Key, is_check: bool) -> Option<&Pin<O>> {
+        let entry = self.by_key.get(key)?;
+        (is_check || !entry.has_ended()).then_some(&entry.pin)
+    }
+
     /// Whether any key is pinned to this session.
     pub(crate) fn has(&self, session: RequestId) -> bool {
         self.entries().any(|entry| entry.pin.is(session))
     }
 
-    /// All pins.
+    /// All pins that have not ended.
     pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry<O>> {
-        self.by_key.values().map(Box::as_ref)
+        self.by_key
+            .values()
+            .map(Box::as_ref)
+            .filter(|entry| !entry.has_ended())
     }
 
     /// Pins a new open. A full table drops the least recently used pin that `is_idle`. Without one, the open is not pinned.
@@ -116,7 +112,7 @@ impl<O> Pins<O> {
         let entry = Entry {
             pin: Pin::Opening(open),
             is_identified: false,
-            is_strict: false,
+            strict: None,
             has_grpc_calls: false,
             used: self.uses,
         };
@@ -124,14 +120,20 @@ impl<O> Pins<O> {
     }
 
     /// Replaces the open with its session. Does nothing if the open was unpinned meanwhile.
-    pub(crate) fn opened(&mut self, key: &Key, session: RequestId, is_strict: bool, is_grpc: bool) {
+    pub(crate) fn opened(
+        &mut self,
+        key: &Key,
+        session: RequestId,
+        strict: Option<StrictPin>,
+        is_grpc: bool,
+    ) {
         if let Some(entry) = self
             .by_key
             .get_mut(key)
             .filter(|entry| matches!(entry.pin, Pin::Opening(_)))
         {
             entry.pin = Pin::Session(session);
-            entry.is_strict = is_strict;
+            entry.strict = strict;
             entry.has_grpc_calls = is_grpc;
         }
     }
@@ -155,9 +157,9 @@ impl<O> Pins<O> {
 
     /// Whether a gRPC call without an id must fail if the session of this pin has ended.
     pub(crate) fn reports_end(&self, key: &Key) -> bool {
-        self.by_key
-            .get(key)
-            .is_some_and(|entry| entry.is_strict && !entry.is_identified)
+        self.by_key.get(key).is_some_and(|entry| {
+            entry.strict.is_some() && !entry.is_identified && !entry.has_ended()
+        })
     }
 
     /// Leaves the report of a pin's end to its next call.
@@ -207,7 +209,8 @@ impl<O> Pins<O> {
                 Pin::Session(id) => Some(pb::Pin {
                     session: id_bytes(id.to_bytes()),
                     is_identified: entry.is_identified,
-                    is_strict: entry.is_strict,
+                    is_strict: entry.strict.is_some(),
+                    has_ended: entry.has_ended(),
                     has_grpc_calls: entry.has_grpc_calls,
                     ..of_key(key)
                 }),
@@ -215,7 +218,7 @@ impl<O> Pins<O> {
         pins.chain(self.unreported.iter().map(of_key)).collect()
     }
 
-    pub(super) fn restore(&mut self, pins: &[pb::Pin]) {
+    pub(super) fn restore(&mut self, pins: &[pb::Pin], all: &Arc<StrictPins>) {
         for (pin, user) in pins
             .iter()
             .filter_map(|pin| Some((pin, user::decode(pin.user.as_ref())?)))
@@ -235,10 +238,13 @@ impl<O> Pins<O> {
             let entry = Entry {
                 pin: Pin::Session(id),
                 is_identified: pin.is_identified,
-                is_strict: pin.is_strict,
+                strict: pin.is_strict.then(|| all.register(id, &key)),
                 has_grpc_calls: pin.has_grpc_calls,
                 used: 0,
             };
+            if pin.has_ended {
+                all.end(id, &key);
+            }
             self.by_key.insert(Box::new(key), Box::new(entry));
         }
     }
@@ -253,7 +259,9 @@ impl<O> Pin<O> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pontoon_proto::id::RegionId;
+    use pontoon_auth::SessionScope;
+    use pontoon_proto::id::{FunctionId, RegionId, TenantId};
+    use pontoon_raft::directory::command::Owner;
 
     fn key(subject: &str) -> Key {
         Key {
@@ -279,7 +287,7 @@ mod tests {
     fn c_pin_1_principal_function_and_version_as_sent_make_the_key() {
         let mut pins = Pins::default();
         pins.starts(key("alice"), (), |_| true);
-        pins.opened(&key("alice"), session(1), false, false);
+        pins.opened(&key("alice"), session(1), None, false);
         assert_eq!(pins.get(&key("alice")), Some(&Pin::Session(session(1))));
         assert_eq!(pins.get(&key("bob")), None);
         let named = Key {
@@ -301,7 +309,7 @@ mod tests {
         assert_eq!(pins.get(&key("alice")), Some(&Pin::Opening(7)));
         pins.failed(&key("alice"));
         assert_eq!(pins.get(&key("alice")), None);
-        pins.opened(&key("alice"), session(1), false, false);
+        pins.opened(&key("alice"), session(1), None, false);
         assert_eq!(pins.get(&key("alice")), None);
     }
 
@@ -309,7 +317,7 @@ mod tests {
     fn c_pin_3_only_the_session_that_ended_is_forgotten() {
         let mut pins = Pins::default();
         pins.starts(key("alice"), (), |_| true);
-        pins.opened(&key("alice"), session(2), false, false);
+        pins.opened(&key("alice"), session(2), None, false);
         pins.failed(&key("alice"));
         pins.ended(&key("alice"), session(1));
         assert_eq!(pins.get(&key("alice")), Some(&Pin::Session(session(2))));

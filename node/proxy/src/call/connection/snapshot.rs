@@ -1,5 +1,6 @@
 //! Moves a connection's state to the active process during a reload, and reports that state back to the process with its socket.
 
+use super::strict_pins::StrictPins;
 use super::{Connection, State};
 use crate::call::context::Context;
 use crate::call::origin::Origin;
@@ -54,7 +55,11 @@ impl<M: SessionHandle> Connection<M> {
     }
 
     /// The connection of a snapshot. It has not joined its sessions yet.
-    pub(crate) fn restore(snapshot: &pb::Connection, counted: GaugeGuard) -> Option<Arc<Self>> {
+    pub(crate) fn restore(
+        snapshot: &pb::Connection,
+        counted: GaugeGuard,
+        strict_pins: &Arc<StrictPins>,
+    ) -> Option<Arc<Self>> {
         let origin = Origin {
             peer: snapshot.peer.parse().ok()?,
             tls: snapshot.tls,
@@ -63,7 +68,7 @@ impl<M: SessionHandle> Connection<M> {
         let now = clock::now();
         {
             let state = &mut *connection.state();
-            state.pins.restore(&snapshot.pins);
+            state.pins.restore(&snapshot.pins, strict_pins);
             for id in snapshot
                 .cookies
                 .iter()

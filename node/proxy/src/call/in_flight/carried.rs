@@ -2,6 +2,7 @@
 
 use super::{Claim, Entry, InFlight, Registration};
 use crate::call::user;
+use pontoon_auth::SessionScope;
 use pontoon_net::channel::Outbox;
 use pontoon_proto::id::{KeyId, RequestId, VersionId, WorkerId};
 use pontoon_proto::reload::{self as pb, id_bytes, report::Report};
@@ -137,7 +138,11 @@ fn describe(number: u64, entry: &Entry) -> Option<pb::Call> {
             caller.tenant,
             caller.owner,
             entry.access.function?,
-            caller.reach(),
+            if caller.may_mint() {
+                SessionScope::Minter
+            } else {
+                caller.reach()
+            },
         )),
         subject: caller.subject().to_owned(),
         key: id_bytes(caller.billed_key().map(KeyId::to_bytes)),

@@ -1,15 +1,15 @@
-//! Rewrites response headers for the client (C-RSP), such as the session id and its cookie. Also has the header helpers for
+//! Rewrites response headers for the client (C-RSP), such as the session id. Also has the header helpers for
 //! both directions: list parsing, hop-by-hop headers and encoding. Pure. [`super::request_head`] rewrites requests.
 
 use http::HeaderMap;
 use http::header::{
-    CONNECTION, CONTENT_LENGTH, DATE, HeaderName, HeaderValue, SEC_WEBSOCKET_PROTOCOL, SET_COOKIE,
+    CONNECTION, CONTENT_LENGTH, DATE, HeaderName, HeaderValue, SEC_WEBSOCKET_PROTOCOL,
     TRANSFER_ENCODING,
 };
 use percent_encoding::utf8_percent_encode;
 use pontoon_auth::ESCAPED;
 use pontoon_net::clock;
-use pontoon_proto::cookies::{self, COOKIE_NAME};
+use pontoon_proto::cookies;
 use pontoon_proto::head::REQUEST_ID;
 use pontoon_proto::id::RequestId;
 use pontoon_proto::protocols::Protocols;
@@ -45,18 +45,12 @@ impl CookiePolicy {
     }
 }
 
-/// Rewrites a worker's response headers: removes hop-by-hop headers, and sets the session's id. `cookie` has the attributes
-/// of the session cookie for the session's first response on a client connection. It is appended after the worker's cookies.
-pub(crate) fn for_client(headers: &mut HeaderMap, session: RequestId, cookie: Option<&str>) {
+/// Rewrites a worker's response headers: removes hop-by-hop headers, and sets the session's id.
+pub(crate) fn for_client(headers: &mut HeaderMap, session: RequestId) {
     fix_length(headers);
     drop_hop_by_hop(headers);
     cookies::drop_set_token(headers);
     name_session(headers, session);
-    if let Some(attributes) = cookie
-        && let Ok(value) = HeaderValue::from_str(&format!("{COOKIE_NAME}={session}; {attributes}"))
-    {
-        headers.append(SET_COOKIE, value);
-    }
 }
 
 /// Sets the session id header, replacing any existing value.
@@ -103,15 +97,6 @@ pub(crate) fn date(headers: &mut HeaderMap) {
         }
         put(headers, &DATE, text.clone());
     });
-}
-
-/// Clears the client's cookie in both forms: without a path, byte for byte as older cookies need it, and with our attributes.
-pub(crate) fn clear_cookie(headers: &mut HeaderMap, attributes: &str) {
-    const BARE: &str = "nvcf-request-id=; Max-Age=0";
-    headers.append(SET_COOKIE, HeaderValue::from_static(BARE));
-    if let Ok(value) = HeaderValue::from_str(&format!("{BARE}; {attributes}")) {
-        headers.append(SET_COOKIE, value);
-    }
 }
 
 /// The items of a header that is a list, over all of its lines, in order (RFC 9110 5.6.1).
@@ -241,33 +226,20 @@ mod tests {
             for (name, value) in lines {
                 headers.append(*name, HeaderValue::from_static(value));
             }
-            for_client(&mut headers, ID.parse().unwrap(), None);
+            for_client(&mut headers, ID.parse().unwrap());
             let found: Vec<_> = headers.get_all("content-length").iter().collect();
             assert_eq!(found, length.as_slice(), "{lines:?}");
         }
     }
 
     #[test]
-    fn c_rsp_1_and_2_the_id_replaces_the_workers_and_the_cookie_comes_last() {
-        let id = ID.parse().unwrap();
+    fn c_rsp_1_the_id_replaces_the_workers() {
         let mut headers = HeaderMap::new();
         headers.append("nvcf-reqid", HeaderValue::from_static("theirs"));
         headers.append("nvcf-reqid", HeaderValue::from_static("theirs too"));
-        headers.append("set-cookie", HeaderValue::from_static("theirs=1"));
-        for_client(&mut headers, id, Some("Path=/; SameSite=Lax"));
+        for_client(&mut headers, ID.parse().unwrap());
         let ids: Vec<_> = headers.get_all("nvcf-reqid").iter().collect();
         assert_eq!(ids, [ID]);
-        let cookies: Vec<_> = headers.get_all("set-cookie").iter().collect();
-        assert_eq!(
-            cookies,
-            [
-                "theirs=1",
-                &format!("nvcf-request-id={ID}; Path=/; SameSite=Lax")
-            ]
-        );
-        let mut headers = HeaderMap::new();
-        for_client(&mut headers, id, None);
-        assert!(!headers.contains_key("set-cookie"));
     }
 
     #[test]

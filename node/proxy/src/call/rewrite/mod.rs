@@ -10,4 +10,5 @@ pub(crate) mod grpc_web;
 pub(crate) mod headers;
 pub(crate) mod identity_headers;
 pub(crate) mod request_head;
+pub(crate) mod set_cookies;
 pub(crate) mod worker_host;

@@ -569,6 +569,7 @@ impl World {
             region: "us-east".to_owned(),
             commit: None,
             in_flight: Arc::default(),
+            strict_pins: Arc::default(),
             absences: Arc::default(),
             installer: None,
             lookup_cache: crate::call::LookupCache::default(),

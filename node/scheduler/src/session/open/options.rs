@@ -44,7 +44,11 @@ pub(super) fn of(
             .map(|_| request.versions.iter().map(|one| one.id).collect()),
         name: request.name.as_ref().map(claim),
         owner: private.then_some(owner),
-        opened_by: (request.reach != SessionScope::Tenant).then_some(owner),
+        opened_by: matches!(
+            request.reach,
+            SessionScope::Subject | SessionScope::Granted(_)
+        )
+        .then_some(owner),
         credential: Some(request.credential.clone()),
         envelope_key: is_signed.then(|| EnvelopeKey(random::bytes())),
     }
