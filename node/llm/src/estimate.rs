@@ -87,6 +87,10 @@ pub struct Estimator {
     is_response: bool,
     place: Place,
     text: Text,
+    /// The last bytes of the last string.
+    key: u64,
+    /// The number of open objects and arrays.
+    depth: u32,
     /// The last string ends like a key for text.
     is_text_key: bool,
     /// A colon has followed it.
@@ -192,8 +196,9 @@ impl Text {
         self.start_length += length;
     }
 
-    fn add_to(self, output: &mut Output) {
+    fn add_to(self, output: &mut Output, key: u64) {
         output.add(
+            key,
             (self.start_length == START).then_some(self.start),
             self.total(),
         );
@@ -305,6 +310,14 @@ impl Estimator {
                 (_, b' ') => Place::Outside,
                 _ => {
                     self.is_text = self.is_text_key && byte == b':';
+                    self.depth = match byte {
+                        b'{' | b'[' => self.depth.saturating_add(1),
+                        b'}' | b']' => self.depth.saturating_sub(1),
+                        _ => self.depth,
+                    };
+                    if self.depth == 0 {
+                        self.output.end_event();
+                    }
                     Place::Outside
                 }
             };
@@ -322,8 +335,9 @@ impl Estimator {
         if !self.is_response {
             self.weight += text.total();
         } else if self.is_text {
-            text.add_to(&mut self.output);
+            text.add_to(&mut self.output, self.key);
         }
+        self.key = text.end;
         let keys: &[&[u8]] = if self.is_response {
             &OUTPUT_KEYS
         } else {
@@ -341,7 +355,7 @@ impl Estimator {
         }
         let mut output = self.output.clone();
         if self.is_text {
-            self.text.add_to(&mut output);
+            self.text.add_to(&mut output, self.key);
         }
         output.total().div_ceil(TOKEN)
     }
@@ -426,7 +440,7 @@ mod tests {
     proptest! {
         /// Proves C-USR-4b.
         #[test]
-        fn c_usr_4_repeated_text_counts_once(sizes in prop::collection::vec(12..400_usize, 1..5), step in 1..60_usize, style in 0..3) {
+        fn c_usr_4_repeated_text_counts_once(sizes in prop::collection::vec(12..400_usize, 1..5), step in 1..60_usize, style in 0..5) {
             let items = Vec::from_iter(sizes.iter().enumerate().map(|(item, count)| words(item, *count)));
             let event = |key: &str, words: &[String]| format!("data: {}\n\n", json!({key: words.concat()}));
             let pieces = |step| String::from_iter(items.iter().flat_map(|item| item.chunks(step)).map(|piece| event("delta", piece)));
@@ -434,6 +448,10 @@ mod tests {
                 0 => pieces(step),
                 // Each item is closed three times, and is in the final event.
                 1 => pieces(1) + &String::from_iter(items.iter().map(|item| event("text", item).repeat(4))),
+                // The same for items that are sent whole.
+                2 => String::from_iter(items.iter().map(|item| event("delta", item) + &event("text", item).repeat(4))),
+                // The outputs of a batch begin alike.
+                3 => json!(Vec::from_iter(items.iter().map(|item| json!({"text": words(0, item.len()).concat()})))).to_string(),
                 // The items grow concurrently, and each event has all text of one.
                 _ => String::from_iter((step..400 + step).step_by(step).flat_map(|end| {
                     let growing = items.iter().filter(move |item| end < item.len() + step);

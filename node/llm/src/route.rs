@@ -111,7 +111,8 @@ impl<'a> Route<'a> {
 
     /// Whether the request manages a known server, which decides about its worker and its key. It is no check of access.
     pub fn is_management(self) -> bool {
-        if self.is_public {
+        // A query can't make inference forget its model.
+        if self.is_public || self.class() == Some(Class::Run) {
             return false;
         }
         let request = self.request;
@@ -140,7 +141,9 @@ impl<'a> Route<'a> {
                 applies && matches(row.path, rest)
             })
         };
-        access::loads_model(&request.uri) || starts.any(|(at, _)| is_managed(&path[at..]))
+        method.is_safe() && access::loads_model(&request.uri)
+            || starts.any(|(at, _)| is_managed(&path[at..]))
+                && !access::is_open(method, &request.uri)
     }
 
     /// Whether callers without `--manage` may send it, as an upgrade or as an ordinary request (C-TOK-5).
@@ -161,6 +164,26 @@ impl<'a> Route<'a> {
             .row
             .or_else(|| access::open_row(&self.request.method, self.request.uri.path()));
         row.is_none_or(|row| row.class == Class::Run && row.takes_slot)
+    }
+
+    /// Whether the path is that of the Responses API, which also has a WebSocket.
+    pub fn is_responses(self) -> bool {
+        matches!(self.request.uri.path(), "/v1/responses" | "/responses")
+    }
+
+    /// Whether its body may be a conversation, also below a prefix or on a route without a row.
+    pub fn has_conversation(self) -> bool {
+        let ends = [
+            "/chat/completions",
+            "/responses",
+            "/messages",
+            "/chat",
+            "/invocations",
+        ];
+        self.request.method == Method::POST
+            && ends
+                .iter()
+                .any(|end| self.request.uri.path().ends_with(end))
     }
 
     /// Whether the request only reads, or deletes a stored object.

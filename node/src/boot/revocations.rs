@@ -21,7 +21,7 @@ pub(super) async fn abort_calls(cluster: Cluster, calls: Arc<InFlight>) {
         }
     };
     let mut has_caught_up = false;
-    while changed.changed().await.is_ok() {
+    while !has_caught_up || changed.changed().await.is_ok() {
         check(has_caught_up);
         tokio::time::sleep(RECHECK_DELAY).await;
         has_caught_up = has_caught_up || catalog.read(RECHECK_DELAY).await.is_ok();

@@ -48,6 +48,11 @@ pub trait Balance: Send + Sync + 'static {
     /// False if a version has at most one worker. Cheaper than [`Balance::workers`].
     fn has_several_workers(&self, version: VersionId) -> bool;
 
+    /// Whether a worker of a version with `--models` has not reported its list yet, as while it loads its model.
+    fn awaits_models(&self, _version: VersionId) -> bool {
+        false
+    }
+
     /// Asks a worker's sidecar to read its list of models again, without waiting for that.
     fn refresh_models(&self, _worker: WorkerId) {}
 }
@@ -134,6 +139,10 @@ impl Balance for Balancer {
 
     fn has_several_workers(&self, version: VersionId) -> bool {
         self.use_version(version).lock().has_several_workers()
+    }
+
+    fn awaits_models(&self, version: VersionId) -> bool {
+        self.use_version(version).lock().awaits_models()
     }
 
     fn refresh_models(&self, worker: WorkerId) {

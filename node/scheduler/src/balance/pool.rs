@@ -241,6 +241,11 @@ impl<T> Pool<T> {
         self.workers.len() > 1
     }
 
+    /// See [`super::Balance::awaits_models`].
+    pub(super) fn awaits_models(&self) -> bool {
+        self.models.is_some() && self.workers.values().any(|worker| worker.models.is_none())
+    }
+
     /// Releases the credit of a call that has ended, or never began. Returns whether its sidecar needs a report immediately.
     pub(super) fn give_back(&mut self, credit: Credit, now: Instant) -> bool {
         credit.user.inspect(|user| self.shares.give_back(*user));

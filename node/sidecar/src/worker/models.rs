@@ -67,7 +67,7 @@ pub(crate) async fn start(
     }
 }
 
-/// Lets the worker get calls (K-MOD-2).
+/// Lets the worker get calls (K-MOD-3).
 fn set_tried(incarnation: &WorkerIncarnation) {
     incarnation
         .status

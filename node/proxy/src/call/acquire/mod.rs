@@ -59,6 +59,19 @@ pub(super) async fn acquire<J: SessionService>(
     lookup.is_signed_in = identity.source == CredentialSource::Cookie && !call.head.absorb;
     progress.wants(lookup.head.session);
     progress.log.budget.clone_from(&lookup.request.budget);
+    if call.upgrade().is_some()
+        && call.route.is_responses()
+        && terms.interfaces.any_openai()
+        && !identity.caller.manages(terms.function.tenant)
+        && lookup
+            .request
+            .budget
+            .as_ref()
+            .is_some_and(|budget| budget.limit.tokens.is_some())
+    {
+        let reason = "you have a token limit, and the tokens of a WebSocket can't be counted: send a POST instead";
+        return Err(CallError::because(Fault::NotAuthorized, Reason::Public(reason)).into());
+    }
     apply(call, &mut lookup.request, terms, narrowed, body);
     log_model(call, progress.log, &lookup.request, terms, narrowed, body);
     let is_stateless = lookup.choose_stateless(&call.parts.headers);

@@ -108,7 +108,7 @@ pub(super) async fn assign_chosen<J: SessionService>(
     assign_unless(call, request, body, is_replaced).await
 }
 
-/// As [`assign`] for a model that only an unknown list may have. `None` once all lists are known, and lack it.
+/// As [`assign`] for a model that only an unknown or outstanding list may have. `None` once all lists are known, and lack it.
 pub(super) async fn assign_unlisted<J: SessionService>(
     call: &Call<'_, J>,
     request: &CallRequest,
@@ -117,8 +117,12 @@ pub(super) async fn assign_unlisted<J: SessionService>(
 ) -> Option<Result<Located<J::Handle>, Fault>> {
     let is_ruled_out = || {
         let catalog = call.cx.catalog.state();
-        let mut all = request.versions.iter().map(|one| catalog.models(one.id));
-        all.all(|models| models.is_some_and(|models| models.claim(model).is_none()))
+        request.versions.iter().all(|one| {
+            catalog
+                .models(one.id)
+                .is_some_and(|models| models.claim(model).is_none())
+                && !call.cx.balancer.awaits_models(one.id)
+        })
     };
     assign_unless(call, request, body, is_ruled_out).await
 }

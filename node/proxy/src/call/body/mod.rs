@@ -11,7 +11,6 @@ use buffer::Limits;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use http::{Method, request};
 use pontoon_auth::Caller;
-use pontoon_llm::Subject;
 use pontoon_llm::{Fields, Reading};
 use pontoon_net::tasks;
 use pontoon_proto::fault::Fault;
@@ -72,7 +71,7 @@ pub(super) async fn read<J: SessionService>(
         let mut types = parts.headers.get_all(CONTENT_TYPE).iter();
         if types.all(|one| Some(one) == content_type.as_ref()) {
             let length = body.len();
-            let is_chat = call.route.subject() == Subject::Conversation;
+            let is_chat = call.route.has_conversation();
             let change = call.route.change().filter(|_| !is_compressed(parts));
             let parse = move || {
                 let content_type = content_type.as_ref().and_then(|value| value.to_str().ok());

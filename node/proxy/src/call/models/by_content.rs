@@ -95,6 +95,11 @@ async fn of_model<J: SessionService>(
             }
         }
     }
+    if !resolve::is_claimed(&catalog, caller, model)
+        && let Some(function) = loading_function(call, caller, model)
+    {
+        return Ok(function);
+    }
     // That function's own lookup asks the workers. A linearizable read would make each such call depend on a quorum.
     if call.route.class() == Some(Class::Run)
         && resolve::function(&catalog, caller, model, answered).is_err()
@@ -132,6 +137,29 @@ async fn of_model<J: SessionService>(
         return Ok(holder.function);
     }
     Err(list::not_found(&catalog, caller, None, model))
+}
+
+/// The caller's own function whose new worker may turn out to have a model: the one that has listed it, or else the only one.
+fn loading_function<J: SessionService>(
+    call: &Call<'_, J>,
+    caller: &Caller,
+    model: &str,
+) -> Option<FunctionId> {
+    let catalog = call.cx.catalog.state();
+    let is_loading = |id: &FunctionId| {
+        let mut versions = catalog.versions_of(*id);
+        versions.any(|one| {
+            resolve::is_loading(&catalog, one, || call.cx.balancer.awaits_models(one.id))
+        })
+    };
+    let own = resolve::callable(&catalog, caller).filter(|one| one.tenant == caller.tenant);
+    let all = Vec::from_iter(own.map(|one| one.id).filter(is_loading));
+    match all[..] {
+        [only] => Some(only),
+        _ => all
+            .into_iter()
+            .find(|id| resolve::lists(&catalog, *id, model)),
+    }
 }
 
 /// Responds with the models of one function or of all, or describes the one with this id.

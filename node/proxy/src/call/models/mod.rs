@@ -84,10 +84,11 @@ pub(super) fn needs_body<J: SessionService>(
     selection: &Selection,
     body: &Body,
 ) -> Option<Limits> {
-    plan::needs_body(facts(call, &selection.terms, body)?, || {
-        // A budget must know whether it is a later turn.
-        selection.terms.has_user_limits || has_choice(call, selection, &selection.terms.versions)
-    })
+    plan::needs_body(
+        facts(call, &selection.terms, body)?,
+        selection.terms.has_user_limits,
+        || has_choice(call, selection, &selection.terms.versions),
+    )
 }
 
 pub(super) async fn narrow<J: SessionService>(
@@ -278,6 +279,14 @@ impl<'a, J: SessionService> PlanExecutor<'a, J> {
         let terms = &self.selection.terms;
         let resolve = |catalog: &Catalog| resolve::workers(catalog, caller, &terms.versions, uses);
         let resolved = match (resolve(&cx.catalog.state()), uses) {
+            (Err(Fault::FunctionNotFound), Uses::Model(model))
+                if let Some(versions) = self.loading(model) =>
+            {
+                Ok(resolve::Resolved {
+                    versions,
+                    model: Some(Arc::clone(model)),
+                })
+            }
             (Err(Fault::FunctionNotFound), Uses::Model(model)) if self.servers_decide(model) => {
                 return Ok(
                     Box::pin(self.prefer_listing(EligibleWorkers::any(terms), model)).await?,
@@ -314,6 +323,20 @@ impl<'a, J: SessionService> PlanExecutor<'a, J> {
             (Err(fault @ Fault::NoModel), _) => Err(CallError::with_detail(fault, NEEDS_MODEL)),
             (Err(fault), _) => Err(fault.into()),
         }
+    }
+
+    /// The versions whose new workers may turn out to have a model that no other has. The call waits for their lists.
+    fn loading(&self, model: &str) -> Option<Arc<[Arc<Version>]>> {
+        let cx = self.call.cx;
+        let catalog = cx.catalog.state();
+        let terms = &self.selection.terms;
+        let is_loading = |one: &&Arc<Version>| {
+            resolve::is_loading(&catalog, one, || cx.balancer.awaits_models(one.id))
+        };
+        let versions: Arc<[_]> = terms.versions.iter().filter(is_loading).cloned().collect();
+        (!versions.is_empty()
+            && !resolve::is_out_of_reach(&catalog, &self.identity.caller, terms.function.id, model))
+        .then_some(versions)
     }
 
     fn servers_decide(&self, model: &str) -> bool {

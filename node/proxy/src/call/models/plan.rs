@@ -129,8 +129,12 @@ pub(super) enum Uses {
     Unknown,
 }
 
-/// Whether an unread body decides about the worker or the cost. `may_matter` is whether its conversation or its file can.
-pub(super) fn needs_body(facts: Facts<'_>, may_matter: impl FnOnce() -> bool) -> Option<Limits> {
+/// Whether an unread body decides about the worker or the cost. `has_choice` is whether there are several workers.
+pub(super) fn needs_body(
+    facts: Facts<'_>,
+    is_limited: bool,
+    has_choice: impl FnOnce() -> bool,
+) -> Option<Limits> {
     let Facts {
         request,
         route,
@@ -160,9 +164,12 @@ pub(super) fn needs_body(facts: Facts<'_>, may_matter: impl FnOnce() -> bool) ->
     if route.change() == Some(ModelChange::Unload) && (1..=UNLOAD_BYTES_MAX).contains(&length()) {
         return Some(Limits::Stream);
     }
-    let prefers_a_worker =
-        has_body && matches!(subject, Subject::Conversation | Subject::InputFile);
-    (prefers_a_worker && may_matter() && !body::is_compressed(request) && length() <= BODY_MAX)
+    // A budget must know whether it is a later turn.
+    let is_needed = is_limited && route.has_conversation()
+        || matches!(subject, Subject::Conversation | Subject::InputFile)
+            && has_body
+            && has_choice();
+    (has_body && is_needed && !body::is_compressed(request) && length() <= BODY_MAX)
         .then_some(Limits::Stream)
 }
 

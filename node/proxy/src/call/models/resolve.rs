@@ -286,10 +286,7 @@ pub(super) fn workers(
                     models_of(one).is_some_and(|models| is_auto(models) && !models.is_started())
                 };
                 claiming.iter().all(is_unstarted)
-                    && tenant_lists(catalog, claiming[0].function, name)
-                    && claimants(catalog, caller, name)
-                        .0
-                        .is_none_or(|claim| claim == Claim::Possible)
+                    && is_out_of_reach(catalog, caller, claiming[0].function, name)
             };
             // The worker gets the name that the client has sent, so only `auto` has other names (C-MOD-6).
             let is_guess = claiming.is_empty()
@@ -330,19 +327,46 @@ pub(super) fn was_listed(catalog: &Catalog, function: FunctionId, model: &str) -
         || tenant_lists(catalog, function, model)
 }
 
-/// Whether any version of a function's tenant lists or remembers a model, under any of its names.
+/// Whether a function's tenant has a model, but no function that the caller may use has.
+pub(super) fn is_out_of_reach(
+    catalog: &Catalog,
+    caller: &Caller,
+    function: FunctionId,
+    model: &str,
+) -> bool {
+    tenant_lists(catalog, function, model)
+        && !callable(catalog, caller).any(|one| lists(catalog, one.id, model))
+}
+
 fn tenant_lists(catalog: &Catalog, function: FunctionId, model: &str) -> bool {
+    let tenant = catalog.function(function).map(|one| one.tenant);
+    tenant.is_some_and(|tenant| {
+        catalog
+            .openai_functions_of(tenant)
+            .any(|one| lists(catalog, one.id, model))
+    })
+}
+
+/// Whether any version of a function lists or remembers a model, under any of its names.
+pub(super) fn lists(catalog: &Catalog, function: FunctionId, model: &str) -> bool {
     let has_alias = pontoon_llm::has_alias(model);
-    let siblings = catalog
-        .function(function)
-        .into_iter()
-        .flat_map(|one| catalog.openai_functions_of(one.tenant));
-    let mut entries = siblings
-        .flat_map(|one| all_models(catalog, one.id))
-        .flat_map(Models::entries);
+    let mut entries = all_models(catalog, function).flat_map(Models::entries);
     entries.any(|one| {
         base_name(&one.id).eq_ignore_ascii_case(base_name(model)) || has_alias(&one.entry)
     })
+}
+
+/// Whether a version takes calls, has `--models auto`, and has a worker that `awaits` its list. That may turn out to have any model.
+pub(super) fn is_loading(
+    catalog: &Catalog,
+    version: &Version,
+    awaits: impl FnOnce() -> bool,
+) -> bool {
+    version.state == VersionState::Active
+        && catalog
+            .models(version.id)
+            .is_some_and(|models| models.only().is_empty())
+        && awaits()
 }
 
 fn all_models(catalog: &Catalog, function: FunctionId) -> impl Iterator<Item = &Models> {

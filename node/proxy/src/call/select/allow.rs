@@ -12,7 +12,7 @@ use pontoon_proto::id::TenantId;
 use pontoon_raft::catalog::{INFERENCE, rule_covers, validate_rules};
 use pontoon_scheduler::SessionService;
 
-const NOT_OPEN: &str = "this is no known inference route, so it needs a key or trust of the function's tenant with --manage";
+const NOT_OPEN: &str = "this is no known inference route, so it needs a key of the function's tenant that has --manage and no --allow";
 
 /// The versions on which a key may send a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,7 +81,7 @@ fn not_open(request: &request::Parts, names_rule: bool) -> CallError {
     let reason = match exact_rule(request).filter(|_| names_rule) {
         Some(rule) => {
             let message = format!(
-                "{NOT_OPEN}, or a key with --allow inference --allow {}",
+                "{NOT_OPEN}, or that has --allow inference --allow {}",
                 shell_word(&rule)
             );
             Reason::Both(Box::new((NOT_OPEN, message)))

@@ -1,6 +1,7 @@
 //! Tests of call handling over real sockets, with a fake catalog, fake sessions, and a worker behind an in-memory tunnel.
 
 mod carrying;
+mod catalog;
 mod connections;
 mod faults;
 mod http1;

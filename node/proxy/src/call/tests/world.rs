@@ -1,6 +1,7 @@
 //! The test fixture: a node's client listener with a fake catalog and fake sessions, and an HTTP/2 client for it.
 
-use super::super::context::{CatalogReplica, Context};
+use super::super::context::Context;
+use super::catalog::FakeCatalog;
 use super::worker::{self, Seen};
 use crate::call::Limits;
 use crate::call::rewrite::headers::CookiePolicy;
@@ -48,46 +49,6 @@ const W: VersionId = VersionId(uuid::Uuid::from_bytes([0x3f; 16]));
 pub(super) const NEW: VersionId = VersionId(uuid::Uuid::from_bytes([0x6f; 16]));
 const T: TenantId = TenantId(uuid::Uuid::from_bytes([0x4f; 16]));
 const U: TenantId = TenantId(uuid::Uuid::from_bytes([0x5f; 16]));
-
-/// The catalog as this node sees it, and as it would after a read.
-pub(super) struct FakeCatalog {
-    known: Arc<Catalog>,
-    committed: Arc<Catalog>,
-    pub(super) reachable: AtomicBool,
-    pub(super) reads: AtomicUsize,
-}
-
-impl CatalogReplica for FakeCatalog {
-    fn stale(&self) -> Option<&'static str> {
-        None
-    }
-
-    fn state(&self) -> Arc<Catalog> {
-        self.known.clone()
-    }
-
-    fn read(&self) -> BoxFuture<'_, Option<Arc<Catalog>>> {
-        self.reads.fetch_add(1, Ordering::Relaxed);
-        let reachable = self.reachable.load(Ordering::Relaxed);
-        async move { reachable.then(|| self.committed.clone()) }.boxed()
-    }
-
-    fn is_connected(&self) -> bool {
-        self.reachable.load(Ordering::Relaxed)
-    }
-
-    fn is_failing_open(&self) -> bool {
-        false
-    }
-
-    fn is_withdrawn(&self) -> bool {
-        false
-    }
-
-    fn write(&self, _: Command) -> BoxFuture<'_, Option<Arc<Catalog>>> {
-        async { None }.boxed()
-    }
-}
 
 /// A session of the fake directory.
 #[derive(Clone)]
@@ -537,7 +498,7 @@ impl World {
             apply(&mut committed, trust);
         }
         let catalog = Arc::new(FakeCatalog {
-            known: Arc::new(known),
+            known: Mutex::new(Arc::new(known)),
             committed: Arc::new(committed),
             reachable: AtomicBool::new(true),
             reads: AtomicUsize::new(0),
