@@ -80,7 +80,7 @@ async fn cookie_once(target: Target) -> CheckResult {
     let first = conn.ask(&call).await?;
     let ours = format!("nvcf-request-id={}; Path=/; SameSite=Lax", first.session()?);
     same!(
-        first.all("set-cookie"),
+        first.common_cookies(),
         ["own=1".to_owned(), ours.clone()],
         "the first answer"
     );
@@ -93,7 +93,7 @@ async fn cookie_once(target: Target) -> CheckResult {
     let named = call.with("nvcf-reqid", &first.session()?);
     let elsewhere = ask(&target, &named).await?;
     same!(
-        elsewhere.all("set-cookie"),
+        elsewhere.common_cookies(),
         ["own=1".to_owned(), ours],
         "another connection's first"
     );

@@ -167,6 +167,9 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("C-USR-6", "needs a key with a user header: front_ends.rs"),
     ("C-USR-7", "needs a key with a user header: front_ends.rs"),
     ("C-MCP-1", "needs an identity provider: front_ends.rs"),
+    ("C-MCP-2", "needs an identity provider: front_ends.rs"),
+    ("C-PIN-5", "needs --pin strict: calls/cookies.rs"),
+    ("C-RID-7", "needs several functions: calls/cookies.rs"),
     ("C-RSM-4", "needs nodes without a quorum: quorum_loss.rs"),
     ("C-RSM-5", "needs a worker that dies: calls/sessions.rs"),
     (

@@ -204,7 +204,7 @@ async fn racing(target: Target) -> CheckResult {
     let mut cookies = 0;
     for reply in &replies {
         ids.push(reply.session()?);
-        cookies += reply.all("set-cookie").len();
+        cookies += reply.common_cookies().len();
     }
     ids.dedup();
     same!(ids.len(), 1, "ten first calls open one session: {ids:?}");
@@ -274,7 +274,7 @@ async fn absorbed(target: Target) -> CheckResult {
     for reply in [&one, &two] {
         let cookie = format!("nvcf-request-id={}; Path=/; SameSite=Lax", reply.session()?);
         same!(
-            reply.all("set-cookie"),
+            reply.common_cookies(),
             [cookie],
             "the cookie of an absorbed call"
         );

@@ -3,6 +3,7 @@
 use super::Single;
 use crate::support::small_cluster::{Call, WITHIN, create_function};
 use crate::support::{cli, ops, turn, wait};
+use pontoon_testing::{Algorithm, Issuer, SigningKey};
 use serde_json::Value;
 
 const STATELESS: [&str; 3] = ["--stateless", "--slots", "2"];
@@ -155,6 +156,44 @@ fn o_rld_3_session_end_revocation_and_deadline_abort_carried_calls() {
     assert!(single.worker.holds("/held-revoked"));
     single.node.ask(&["key", "revoke", &single.function.key_id]);
     aborted(&single, call, "/held-revoked");
+}
+
+#[test]
+fn c_key_10_narrowed_trust_aborts_only_the_carried_calls_that_it_excludes() {
+    let _turn = turn();
+    let mut single = Single::start(&STATELESS);
+    let key = SigningKey::new("key", Algorithm::Es256);
+    let issuer = Issuer::start(vec![key.clone()]);
+    let trust = [
+        "tenant",
+        "trust",
+        "web",
+        "--issuer",
+        &issuer.url,
+        "--audience",
+        "calls",
+    ];
+    single.node.ask(&trust);
+    let [excluded, _kept] = ["web", "ml"].map(|group| {
+        let mut claims = issuer.claims("ada", "calls");
+        claims["groups"] = group.into();
+        let bearer = format!("Bearer {}", key.sign(&claims));
+        let path = format!("/held-{group}");
+        let headers = [
+            ("authorization", &*bearer),
+            ("function-id", &single.function.function),
+        ];
+        let call = Call::send(&single.node.member.client, &path, &headers);
+        single.worker.await_held(&path);
+        call
+    });
+    single.node.reload();
+    single.node.reload();
+    single
+        .node
+        .ask(&[&trust[..], &["--claim", "groups=ml"]].concat());
+    assert_eq!(excluded.response().0, 502);
+    assert!(single.worker.holds("/held-ml"));
 }
 
 #[test]

@@ -188,8 +188,9 @@ fn c_lnk_2_c_lnk_3_cookie_works_only_for_its_own_origin_and_is_never_forwarded()
             .headers
             .get_all("set-cookie")
             .iter()
-            .filter_map(|value| value.to_str().ok()?.split('=').next());
-        assert_eq!(names.collect::<Vec<_>>(), ["own", "nvcf-request-id"]);
+            .filter_map(|value| value.to_str().ok()?.split('=').next())
+            .filter(|name| !name.starts_with("nvcf-request-id"));
+        assert_eq!(names.collect::<Vec<_>>(), ["own"]);
     });
 }
 

@@ -433,3 +433,50 @@ async fn check_budgets(sim: &Sim, rounds: usize) {
         charges.len()
     );
 }
+
+/// Proves C-USR-4c.
+#[test]
+fn c_usr_4_any_route_that_may_run_is_estimated_but_not_the_input_of_a_stopped_later_turn() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let llm = fixture.create("llm", &OPENAI).await;
+        let _server = Llm::attach(&fixture, &llm, "gpu", &[]).await;
+        limit(&fixture, "llm", &["--user-tokens", "10k/day"]).await;
+        let question = json!({"role": "user", "content": "word ".repeat(1_000)});
+        let first = json!({"messages": [question]});
+        let later = json!({"messages": [question, {"role": "assistant", "content": "Done."}]});
+        for (path, body, is_stopped, is_charged) in [
+            ("/a/future/route", &first, false, true),
+            ("/llm/v1/chat/completions", &first, false, true),
+            ("/llm/v1/messages/count_tokens", &first, false, false),
+            ("/v1/chat/completions", &first, true, true),
+            ("/v1/chat/completions", &later, false, true),
+            ("/v1/chat/completions", &later, true, false),
+            ("/llm/v1/chat/completions", &later, true, false),
+        ] {
+            let user = fixture.with_key(&llm, &["--manage"]).await;
+            let headers = user.headers(if is_stopped { &[HOLD] } else { &[] });
+            let reply = fixture.http(0).await.post(path, &headers, body.to_string());
+            assert_eq!(
+                tokio::time::timeout(secs(2), reply).await.is_err(),
+                is_stopped
+            );
+            sim.advance(secs(1)).await;
+            let reply = spend(&fixture, 0, &user, 1).await;
+            let left: u64 = reply
+                .header("x-ratelimit-remaining-tokens")
+                .expect("a budget")
+                .parse()
+                .expect("a number");
+            assert!(
+                if is_charged {
+                    8_900..9_000
+                } else {
+                    10_000..10_001
+                }
+                .contains(&left),
+                "{path}: {left}"
+            );
+        }
+    });
+}

@@ -195,3 +195,49 @@ fn c_mcp_1_only_a_trusted_url_has_metadata_and_its_401s_name_it() {
         assert_eq!(get(&url, &[]).await.status, 401);
     });
 }
+
+#[test]
+fn c_mcp_2_token_that_lacks_only_a_scope_learns_all_of_them() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let provider = Provider::start(&sim);
+        let _served = fixture.serve("tools", &["--stateless"]).await;
+        let audience = "https://gw.test/mcp";
+        let options = [
+            "--function",
+            "tools",
+            "--claim",
+            "scp=mcp tools",
+            "--claim",
+            "groups=ml",
+        ];
+        fixture
+            .admin(&trust("tools", &provider.url, audience, &options))
+            .await;
+        for (scopes, group, status) in [
+            (json!(["mcp"]), "ml", 403),
+            (json!("mcp"), "web", 401),
+            // The worker has no such path.
+            (json!(["tools", "mcp"]), "ml", 404),
+        ] {
+            let token = provider.token(
+                "ada",
+                json!({"aud": audience, "scp": scopes, "groups": group}),
+            );
+            let bearer = format!("Bearer {token}");
+            let headers = [("authorization", &*bearer)];
+            let reply = fixture.get(0, "http://gw.test/mcp", &headers).await;
+            let challenge = reply.header("www-authenticate").unwrap_or_default();
+            assert_eq!(
+                (
+                    reply.status,
+                    challenge.ends_with("scope=\"mcp tools\""),
+                    challenge.starts_with("Bearer error=\"insufficient_scope\""),
+                    reply.header("nvcf-reqid").is_some()
+                ),
+                (status, status != 404, status == 403, status == 404),
+                "{challenge}"
+            );
+        }
+    });
+}

@@ -166,6 +166,33 @@ fn c_mod_4_c_sch_5_models_outlive_their_workers_and_a_restart() {
 }
 
 #[test]
+fn k_mod_3_call_for_an_unlisted_name_waits_for_a_server_that_loads() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let llm = fixture.create("llm", &AUTO).await;
+        let _small = Llm::loading(&fixture, &llm, "small", "small", secs(0));
+        let _big = Llm::loading(&fixture, &llm, "big", "big", secs(15));
+        sim.advance(secs(5)).await;
+        let (big, unknown) =
+            tokio::join!(chat(&fixture, &llm, "big"), chat(&fixture, &llm, "huge"));
+        assert_eq!((big.header("x-worker"), unknown.status), (Some("big"), 404));
+
+        // A rollout's new server loads the model that the old version remembers.
+        let next = llm.add_version(&fixture.cluster, &AUTO).await;
+        let _small = Llm::loading(&fixture, &next, "small-2", "small", secs(0));
+        let _big = Llm::loading(&fixture, &next, "big-2", "big", secs(15));
+        fixture
+            .admin(&["version", "set", &llm.version, "--state", "inactive"])
+            .await;
+        sim.advance(secs(5)).await;
+        assert_eq!(
+            chat(&fixture, &llm, "big").await.header("x-worker"),
+            Some("big-2")
+        );
+    });
+}
+
+#[test]
 fn c_mod_1_worker_without_a_list_has_every_model() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;

@@ -80,11 +80,12 @@ fn c_rsm_1_c_pin_1_weights_affect_no_open_session_and_no_named_version() {
         set_weights(&fixture, &versions, [0, 100]).await;
         assert_eq!(stream.exchange("after").await.as_deref(), Some("after"));
         let other = fixture.connect(0).await;
-        for call in [
-            pinned.sum(&headers, 1),
-            other.sum(&any_version(blue, &[("nvcf-reqid", &id)]), 1),
+        for response in [
+            pinned.sum(&headers, 1).await,
+            other
+                .sum(&any_version(blue, &[("nvcf-reqid", &id)]), 1)
+                .await,
         ] {
-            let response = call.await;
             assert_eq!(
                 (response.session(), &*response.worker()),
                 (id.clone(), "blue")

@@ -99,6 +99,11 @@ fn c_pub_1_only_a_matching_request_without_a_secret_runs_as_the_public_key() {
             .json();
         assert_eq!(seen["headers"]["nvcf-sub"], "ada");
 
+        let overriding = [("x-http-method-override", "DELETE")];
+        let seen = connection.send("POST", &voice, &overriding).await.json();
+        assert_eq!(seen["headers"]["nvcf-sub"], "carrier");
+        assert!(seen["headers"][overriding[0].0].is_null(), "{seen}");
+
         let as_user = format!("Basic {}", STANDARD.encode("pnt_c_wrong:"));
         for (method, target, header) in [
             ("GET", &voice, ("accept", "*/*")),
@@ -121,7 +126,6 @@ fn c_pub_1_only_a_matching_request_without_a_secret_runs_as_the_public_key() {
             ),
             ("POST", &"/voice".to_owned(), ("function-id", &bot.function)),
             ("POST", &voice, ("function-id", "other")),
-            ("POST", &voice, ("x-http-method-override", "DELETE")),
             ("POST", &voice, ("authorization", "Bearer pnt_c_wrong")),
             ("POST", &voice, ("authorization", &as_user)),
             ("POST", &voice, ("xi-api-key", "pnt_t_wrong")),

@@ -75,7 +75,7 @@ fn c_rid_1_c_rsp_2_session_resumes_by_cookie() {
         let first = connection.sum(&function.headers(&[]), 1).await;
         let id = first.session();
         let set = format!("{}; Path=/; SameSite=Lax", cookie(&id));
-        assert_eq!(set_cookies(&first), [&set]);
+        assert_eq!(set_cookies(&first)[0], set);
         let second = connection.sum(&function.headers(&[]), 1).await;
         assert_eq!(second.session(), id);
         assert!(set_cookies(&second).is_empty(), "once per connection");
@@ -87,7 +87,7 @@ fn c_rid_1_c_rsp_2_session_resumes_by_cookie() {
                 .sum(node, &function, &[("cookie", &cookies)])
                 .await;
             assert_eq!((next.session(), next.sum()), (id.clone(), sum));
-            assert_eq!(set_cookies(&next), [&set]);
+            assert_eq!(set_cookies(&next), set_cookies(&first));
         }
     });
 }
@@ -293,7 +293,8 @@ fn c_pin_2_concurrent_first_calls_open_one_session() {
             "{responses:?}"
         );
         assert_sums_count_up(&responses);
-        assert_eq!(responses.iter().flat_map(set_cookies).count(), 1);
+        let with_cookies = responses.iter().filter(|one| !set_cookies(one).is_empty());
+        assert_eq!(with_cookies.count(), 1);
     });
 }
 

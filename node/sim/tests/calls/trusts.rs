@@ -76,7 +76,7 @@ fn c_key_6_restrictions_limit_a_trust_until_replaced() {
         for rejected in [
             token("adam"),
             token("x:repo:acme/app"),
-            provider.token("ada", json!({"groups": ["ml"], "scope": "read"})),
+            provider.token("ada", json!({"groups": ["dev"], "scope": "read"})),
             provider.token("ada", json!({"scope": "invoke"})),
         ] {
             assert_eq!(

@@ -59,7 +59,6 @@ fn c_lsn_7_connections_from_an_absence_close_unless_they_have_a_stream_or_rely_o
         sim.advance(secs(5)).await;
         let mut moving = User::connect(&setup, &home).await;
         let mut pinned = User::connect(&setup, &home).await;
-        pinned.call(&setup, true).await;
         let mut streaming = User::connect(&setup, &home).await;
         let (mut stream, _) = setup.stream(&streaming.connection).await;
         absent.start();

@@ -148,7 +148,7 @@ impl CookieJar {
         id: Option<&str>,
     ) -> Option<String> {
         let cookie = format!("nvcf-request-id={}", self.0);
-        let mut headers = function.headers(&[]);
+        let mut headers = function.headers(&[("referer", "https://page.test/")]);
         headers.extend((!self.0.is_empty()).then_some(("cookie", &*cookie)));
         headers.extend(id.map(|id| ("nvcf-reqid", id)));
         let response = connection.post(&headers).await;

@@ -203,21 +203,14 @@ fn version_grace_validates_its_value_and_applies_to_attached_workers() {
         let sidecar = fixture.attach(&function, "worker", &[]).await;
         let id = fixture.left_session(&function).await;
         for wrong in ["0s", "4s", "2h"] {
-            let create = [
-                "version",
-                "create",
-                "--function",
-                &function.function,
-                "--grace",
-                wrong,
-            ];
-            for command in [
-                &create[..],
-                &["version", "set", &function.version, "--grace", wrong],
-            ] {
-                let error = format!("{:?}", node.try_admin(command).await.unwrap_err());
-                assert!(error.contains("5s") && error.contains("1h"), "{error}");
-            }
+            let file = sim.directory().join("catalog.toml");
+            let text = format!("[tenants.a.functions.b.versions.c]\ngrace = '{wrong}'\n");
+            std::fs::write(&file, text).expect("a writable directory");
+            let error = node
+                .try_admin(&["apply", "-f", &file.to_string_lossy()])
+                .await;
+            let error = format!("{:?}", error.unwrap_err());
+            assert!(error.contains("5s") && error.contains("1h"), "{error}");
         }
         let versions = node.admin(&["version", "list"]).await;
         assert_eq!(versions.as_array().map(Vec::len), Some(1));

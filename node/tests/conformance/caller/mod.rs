@@ -89,6 +89,13 @@ impl Reply {
             .collect()
     }
 
+    /// The values of `set-cookie`, without the cookie of one function and owner (C-RID-7).
+    pub fn common_cookies(&self) -> Vec<String> {
+        let mut cookies = self.all("set-cookie");
+        cookies.retain(|cookie| !cookie.starts_with("nvcf-request-id-"));
+        cookies
+    }
+
     /// The first value of a header, or an empty string if it is missing.
     pub fn header(&self, name: &str) -> String {
         self.all(name).into_iter().next().unwrap_or_default()

@@ -9,9 +9,12 @@ use http::{Method, Request, Response};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use parking_lot::Mutex;
+use pontoon_net::clock;
 use pontoon_sim::{Function, Sidecar, Worker};
 use serde_json::{Value, json};
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 pub struct Llm {
@@ -39,6 +42,8 @@ struct State {
     polls: u64,
     /// The prefix of the paths that it lacks.
     lacks: Option<&'static str>,
+    /// It behaves like llama-server: it returns 503 until this time, and then runs its model for any name.
+    loaded_at: Option<Instant>,
 }
 
 impl Llm {
@@ -84,6 +89,20 @@ impl Llm {
         });
         let sidecar = Sidecar::start_without_on_end(&fixture.cluster, function, &worker, flags);
         Llm { server, sidecar }
+    }
+
+    /// Starts a server that loads one model for this long, and doesn't wait.
+    pub fn loading(
+        fixture: &Fixture,
+        function: &Function,
+        name: &str,
+        model: &str,
+        time: Duration,
+    ) -> Llm {
+        let llm = Llm::with_flags(fixture, function, name, &["--health", "tcp"]);
+        llm.set_models(&[model]);
+        llm.server.state.lock().loaded_at = Some(clock::now() + time);
+        llm
     }
 
     pub fn require_key(&self, key: &str) {
@@ -136,6 +155,9 @@ impl Server {
         if state.only_localhost && !host.starts_with("localhost") && !host.starts_with("127.") {
             return (403, json!({}));
         }
+        if state.loaded_at.is_some_and(|at| clock::now() < at) {
+            return (503, json!({}));
+        }
         let given = parts
             .headers
             .get("authorization")
@@ -182,7 +204,9 @@ impl Server {
                 .is_some_and(|all| !all.iter().any(has))
         };
         if object.is_some_and(|id| !state.stored.iter().any(|stored| stored == id))
-            || path != "/api/pull" && request["model"].as_str().is_some_and(lacks)
+            || path != "/api/pull"
+                && state.loaded_at.is_none()
+                && request["model"].as_str().is_some_and(lacks)
         {
             return (404, json!({}));
         }
