@@ -30,7 +30,7 @@ pub enum TenantVerb {
     },
     /// Lists all tenants, with their limits and number of sessions.
     List(ListArgs),
-    /// Suspends a tenant: new calls are rejected. Calls in flight continue, and nothing is deleted.
+    /// Suspends a tenant: new calls are rejected, and calls in flight are aborted. Nothing is deleted.
     Suspend(Named),
     /// Resumes a suspended tenant.
     Resume(Named),
@@ -58,7 +58,7 @@ pub enum TenantVerb {
     ///
     /// For an existing trust, each flag replaces only its own setting, and the others are kept. --clear removes a restriction.
     Trust(NewTrust),
-    /// Removes a trust that `trust` added. Calls in flight continue.
+    /// Removes a trust that `trust` added, and aborts its calls in flight.
     Distrust(Trust),
     /// Lists the trusted issuers and accounts of each tenant.
     Trusts(ListArgs),
@@ -227,7 +227,7 @@ pub enum KeyVerb {
         /// Let this client key name its user in a request header, for a front end that many people share. It is trusted to name anyone.
         #[arg(long, value_name = "HEADER", conflicts_with = "one_session", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         user_header: Option<String>,
-        /// Let this client key manage the servers of --api openai versions: pull or delete models, and list all users' files.
+        /// Let this client key use every route of --api openai versions, such as those that pull models or list all users' files.
         #[arg(long)]
         manage: bool,
         /// Limit this client key, and the tokens that it mints. `inference` allows only the models of --api openai versions.
@@ -316,7 +316,7 @@ pub enum FunctionVerb {
     /// Shares a function with another tenant. Its calls run on the owner's workers, and its sessions belong to
     /// the caller.
     Share(Share),
-    /// Stops sharing a function: the other tenant's new calls are rejected. Calls in flight continue.
+    /// Stops sharing a function: the other tenant's new calls are rejected, and its calls in flight are aborted.
     Unshare(Share),
     /// Renames a function; its id does not change. Workers receive the name as `nvcf-function-name`.
     Rename(Rename),

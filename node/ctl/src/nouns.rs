@@ -140,7 +140,7 @@ pub enum ClusterVerb {
     ///
     /// If any record conflicts, nothing is changed. An import is safe to repeat.
     Import(Import),
-    /// Replaces the secret that signs session tokens. All existing tokens and links stop working; calls in flight continue.
+    /// Replaces the secret that signs session tokens. All existing tokens and links stop working, and their calls are aborted.
     RotateTokenSecret {
         /// Validate the request, but change nothing.
         #[arg(long)]

@@ -1241,7 +1241,7 @@ pub struct SetTrustRequest {
     /// The JWK Set itself, as JSON. Set at most one of `jwks_uri` and `jwks`.
     #[prost(string, tag = "9")]
     pub jwks: ::prost::alloc::string::String,
-    /// Whether its callers may use the management routes of model servers. Unset keeps that; for a new trust, it means false.
+    /// Whether its callers may use every route of model servers. Unset keeps that; for a new trust, it means false.
     #[prost(bool, optional, tag = "10")]
     pub manage: ::core::option::Option<bool>,
     /// The restrictions to remove: `subjects`, `claims` or `functions`.
@@ -1358,7 +1358,7 @@ pub struct Key {
     /// The methods and paths that it is limited to; empty for all.
     #[prost(string, repeated, tag = "15")]
     pub allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether this client key may use the management routes of model servers.
+    /// Whether this client key may use every route of model servers.
     #[prost(bool, tag = "16")]
     pub manage: bool,
     /// Whether it was revoked without aborting its calls.
