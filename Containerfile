@@ -14,7 +14,7 @@ COPY proto proto
 COPY raft raft
 COPY node node
 COPY chaos chaos
-COPY deploy/debian/pontoon.service deploy/debian/
+COPY deploy/debian/pontoon.service deploy/debian/needrestart.conf deploy/debian/
 # The sources have no .git: pass --build-arg PONTOON_COMMIT="$(git rev-parse --short HEAD)" for `pontoon --version`.
 ARG PONTOON_COMMIT
 RUN cargo build --locked --profile dist --features jemalloc -p pontoon && mkdir /data

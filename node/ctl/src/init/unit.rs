@@ -9,6 +9,10 @@ use std::process::Command;
 
 const UNIT: &str = include_str!("../../../../deploy/debian/pontoon.service");
 
+/// The settings that keep needrestart from restarting the service, and their directory. The package has them as `pontoon.conf`.
+const NEEDRESTART: &str = include_str!("../../../../deploy/debian/needrestart.conf");
+const NEEDRESTART_DIRECTORY: &str = "/etc/needrestart/conf.d";
+
 /// Where packages and administrators install the unit.
 const DIRECTORIES: [&str; 3] = [
     "/etc/systemd/system",
@@ -53,6 +57,15 @@ pub(super) fn install() -> Result<(), CommandError> {
             "pontoon",
         ];
         run("useradd", &[&home[..], &rest].concat())?;
+    }
+    let directory = Path::new(NEEDRESTART_DIRECTORY);
+    if !directory.join("pontoon.conf").exists() {
+        std::fs::create_dir_all(directory).map_err(files::failed(directory))?;
+        files::replace(
+            &directory.join("pontoon-init.conf"),
+            NEEDRESTART,
+            files::PUBLIC,
+        )?;
     }
     if is_installed() {
         return Ok(());

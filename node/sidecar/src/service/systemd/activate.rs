@@ -1,7 +1,7 @@
 //! Replaces the files of a sidecar's service and restarts it. If it doesn't stay up, this restores the previous one (K-OPS-3).
 
 use super::user::User;
-use super::{Plan, Service, Stop, failed, run, say};
+use super::{NEEDRESTART, Plan, Service, Stop, failed, run, say};
 use crate::worker::first_start::{Failure, REPORT};
 use pontoon_net::host::atomic_file;
 use std::fs;
@@ -103,6 +103,12 @@ impl Service {
         )?;
         fs::rename(binary, self.binary()).map_err(failed(&self.binary()))?;
         write(&self.unit, &texts.unit, 0o644)?;
+        fs::create_dir_all(NEEDRESTART).map_err(failed(Path::new(NEEDRESTART)))?;
+        let exclusion = format!(
+            "$nrconf{{override_rc}}{{qr(^(drain-)?\\Q{}.service\\E$)}} = 0;\n",
+            self.name
+        );
+        write(&self.needrestart_file(), exclusion, 0o644)?;
         if !texts.unit.contains(&self.guard()) {
             self.remove_guard();
         } else if let Some(guard) = &texts.guard {

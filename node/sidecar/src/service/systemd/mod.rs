@@ -34,6 +34,9 @@ use user::User;
 /// Has a directory for each service.
 const LIBRARY: &str = "/usr/local/lib";
 
+/// Has a file for each service.
+const NEEDRESTART: &str = "/etc/needrestart/conf.d";
+
 /// The `PATH` of a service that sets none.
 const SYSTEMD_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin";
 
@@ -192,6 +195,11 @@ impl Service {
         self.unit.with_file_name(self.guard())
     }
 
+    /// The file that keeps needrestart from restarting the service after an upgrade of a library, which would end its sessions.
+    fn needrestart_file(&self) -> PathBuf {
+        Path::new(NEEDRESTART).join(format!("{}.conf", self.name))
+    }
+
     fn remove_guard(&self) {
         if fs::remove_file(self.guard_file()).is_ok() {
             let _or_inactive = run("systemctl", &["stop", &self.guard()]);
@@ -223,6 +231,7 @@ impl Service {
         self.systemctl("stop")?;
         self.systemctl("disable")?;
         self.remove_guard();
+        let _or_absent = fs::remove_file(self.needrestart_file());
         fs::remove_file(&self.unit).map_err(failed(&self.unit))?;
         fs::remove_dir_all(&self.directory).map_err(failed(&self.directory))?;
         run("systemctl", &["daemon-reload"]).map(drop)
