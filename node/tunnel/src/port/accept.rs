@@ -235,7 +235,7 @@ async fn serve_connection(
                 };
             }
             if let Some(process) = port.retired_issuer(&ticket) {
-                let Some(process) = super::retired::present(&process, &describe()).await? else {
+                let Some(process) = port.present_to_retired(&process, &describe()).await? else {
                     return respond(stream, &Refusal::InvalidAuth.answer()).await;
                 };
                 confirm(&mut stream).await?;

@@ -233,7 +233,7 @@ impl WorkerPort {
             let port = Arc::clone(self);
             let open = open.clone();
             tasks::spawn(tasks::Kind::Worker, "retired relay", async move {
-                let process = super::retired::present(&process, &open).await.ok()?;
+                let process = port.present_to_retired(&process, &open).await.ok()?;
                 let cause = process
                     .as_ref()
                     .map_or(ticket::Refusal::Unknown.label(), |_| "");

@@ -85,6 +85,21 @@ impl WorkerPort {
         issuer.map(|process| process.orders.clone())
     }
 
+    /// Presents a CONNECT to a retired process. Returns the stream for its link, or `None` if the process has no such tunnel.
+    pub(super) async fn present_to_retired(
+        &self,
+        process: &Outbox<pb::Order>,
+        open: &RelayOpen,
+    ) -> io::Result<Option<UnixStream>> {
+        let mut stream = process.connect(Order::Link(open.encode_to_vec().into()))?;
+        match stream.read_u8().await {
+            Ok(1) => Ok(Some(stream)),
+            // The order may not have arrived, so the sidecar must try again at the successor.
+            _ if self.is_retired() => Err(io::ErrorKind::ConnectionAborted.into()),
+            _ => Ok(None),
+        }
+    }
+
     /// Copies bytes between a sidecar and a retired process in a task of its own, until either closes or this process retires.
     pub(super) fn pass_link(&self, sidecar: impl ByteStream, mut process: UnixStream) {
         let stop = self.stop.clone();
@@ -131,15 +146,6 @@ impl WorkerPort {
             process.write_u8(result as u8).await.ok()
         });
     }
-}
-
-/// Presents a CONNECT to a retired process. Returns the stream for its link, or `None` if the process has no such tunnel.
-pub(super) async fn present(
-    process: &Outbox<pb::Order>,
-    open: &RelayOpen,
-) -> io::Result<Option<UnixStream>> {
-    let mut stream = process.connect(Order::Link(open.encode_to_vec().into()))?;
-    Ok(matches!(stream.read_u8().await, Ok(1)).then_some(stream))
 }
 
 /// A retired process.
