@@ -89,7 +89,6 @@ pub(super) struct Parent {
 impl Parent {
     /// Runs until the active process has exited, and returns its exit code, as a shell would.
     pub(super) async fn run(&mut self) -> io::Result<u8> {
-        platform::adopt_orphans()?;
         let mut exits = signal(SignalKind::child())?;
         let mut hangups = signal(SignalKind::hangup())?;
         handled_signals().thread_unblock()?;

@@ -116,6 +116,13 @@ async fn prepare(
         }
         return Err(Reply::new(Outcome::Unchanged, text));
     }
+    if lineage.parent.is_first_process() {
+        // Without this, the parent could not see the exit of a later process.
+        pontoon_net::platform::adopt_orphans().map_err(|error| {
+            let text = format!("this system doesn't support a reload, because a process can't adopt orphans: {error}");
+            Reply::new(Outcome::NeedsRestart, text)
+        })?;
+    }
     let gives_up = clock::now() + OBSTACLE_TIMEOUT;
     while let Some(obstacle) = obstacle(parts) {
         if clock::now() >= gives_up || !parts.drain.is_in_service() {
