@@ -11,6 +11,7 @@ use crate::call::select::browser;
 use http::header::ORIGIN;
 use pontoon_auth::{Caller, SessionScope};
 use pontoon_health::is_grpc_probe;
+use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{Dialect, Head, Wanted};
 use pontoon_scheduler::{CallRequest, Eligible, SessionService, WaitLimits};
@@ -113,6 +114,18 @@ pub(in crate::call) fn for_slot<J: SessionService>(
     kind: CallKind,
     began: Instant,
 ) -> CallRequest {
+    let wait_limits = WaitLimits {
+        wait: terms.wait,
+        queue_deadline: began
+            + terms
+                .timeout
+                .map_or(terms.queue, |timeout| timeout.min(terms.queue)),
+    };
+    let mut deadline = began + terms.wait;
+    // It has waited in another process, whose workers this one may not know yet.
+    if call.admitted_at().is_some() {
+        deadline = wait_limits.extended(deadline, clock::now());
+    }
     CallRequest {
         tenant: caller.tenant,
         owner: caller.owner,
@@ -125,14 +138,8 @@ pub(in crate::call) fn for_slot<J: SessionService>(
         named: false,
         may_run_any: caller.may_run_any(),
         window: terms.window,
-        deadline: began + terms.wait,
-        wait_limits: WaitLimits {
-            wait: terms.wait,
-            queue_deadline: began
-                + terms
-                    .timeout
-                    .map_or(terms.queue, |timeout| timeout.min(terms.queue)),
-        },
+        deadline,
+        wait_limits,
         began,
         kind,
         shared: None,
