@@ -83,8 +83,9 @@ impl Headline {
             };
         }
         let has_problem = findings.iter().any(|one| one.severity == Severity::Problem);
-        let affects_clients =
-            |one: &Finding| one.affects_calls || one.kind == Kind::ConnectionLimit;
+        let affects_clients = |one: &Finding| {
+            one.affects_calls || matches!(one.kind, Kind::ConnectionLimit | Kind::MemoryLimit)
+        };
         let needs_attention = has_problem || findings.iter().any(affects_clients);
         let (level, text) = match (needs_attention, has_ready_worker && !has_problem) {
             (true, true) => (

@@ -27,6 +27,8 @@ pub enum Kind {
     Hung,
     /// A node has rejected clients.
     ConnectionLimit,
+    /// A node has rejected or aborted calls for their memory.
+    MemoryLimit,
     /// Calls wait for a slot.
     WaitingCalls,
     /// Some calls fail, but too few for the function to be failing.
@@ -56,7 +58,7 @@ pub enum Kind {
 }
 
 /// The names in messages, JSON and metrics.
-static NAMES: [(Kind, &str); 23] = [
+static NAMES: [(Kind, &str); 24] = [
     (Kind::Storage, "storage"),
     (Kind::Node, "node"),
     (Kind::Link, "link"),
@@ -68,6 +70,7 @@ static NAMES: [(Kind, &str); 23] = [
     (Kind::FailedCalls, "failed_calls"),
     (Kind::Hung, "hung"),
     (Kind::ConnectionLimit, "connection_limit"),
+    (Kind::MemoryLimit, "memory_limit"),
     (Kind::WaitingCalls, "waiting_calls"),
     (Kind::SomeFailures, "some_failures"),
     (Kind::EarlierFailures, "earlier_failures"),

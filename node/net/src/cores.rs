@@ -111,10 +111,10 @@ impl Cores {
         start()
     }
 
-    /// Spawns the critical task that accepts connections, on the first core.
-    pub fn spawn_acceptor(&self, name: &'static str, accept: BoxFuture<'static, ()>) {
+    /// Spawns a critical task, such as one that accepts connections, on the first core.
+    pub fn spawn_critical(&self, name: &'static str, task: BoxFuture<'static, ()>) {
         let _there = self.clients.first().map(|core| core.runtime.enter());
-        tasks::spawn_boxed(Kind::Critical, name, accept);
+        tasks::spawn_boxed(Kind::Critical, name, task);
     }
 
     /// Runs a task that serves a connection on the core that has the fewest.
@@ -258,7 +258,7 @@ mod tests {
             // Like the real acceptor, it is still running when the threads stop. That must not count as a panic.
             std::future::pending().await
         };
-        cores.spawn_acceptor("a test", accept.boxed());
+        cores.spawn_critical("a test", accept.boxed());
 
         let mut client = TcpStream::connect(address).await.unwrap();
         client.write_u8(7).await.unwrap();

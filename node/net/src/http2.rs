@@ -51,11 +51,15 @@ pub const UNSEEN_RESETS_MAX: usize = 128;
 /// The largest window of HTTP/2. As a connection's, it never lets one stream block another.
 const WINDOW_MAX: u32 = u32::MAX >> 1;
 
+/// The window of a stream between two processes of a node. Their round trip is short, and the other process holds a window too.
+/// It exceeds the 64 KiB of a body whose credit is kept until the body has a reservation (C-API-3c).
+pub const LOCAL_WINDOW: u32 = FRAME_MAX;
+
 /// Client settings between two processes of a node. The process with the client's socket has applied the limits.
 pub fn local_client() -> h2::client::Builder {
     let mut builder = h2::client::Builder::new();
     builder
-        .initial_window_size(STREAM_WINDOW)
+        .initial_window_size(LOCAL_WINDOW)
         .initial_connection_window_size(WINDOW_MAX)
         .max_frame_size(FRAME_MAX)
         .max_header_list_size(WINDOW_MAX)
@@ -69,6 +73,7 @@ pub fn local_client() -> h2::client::Builder {
 pub fn local_server() -> server::Builder {
     let mut builder = server_builder(WINDOW_MAX, WINDOW_MAX);
     builder
+        .initial_window_size(LOCAL_WINDOW)
         .initial_connection_window_size(WINDOW_MAX)
         .max_pending_accept_reset_streams(usize::MAX)
         .data_frame_budget(WINDOW_MAX as usize);

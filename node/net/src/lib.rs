@@ -16,7 +16,7 @@
 //!   changed files, and [`text`] reads text files.
 //!
 //! [`known_servers`] lists the workers that our own requests can harm. [`on_wake`] makes the rare branches of a hot task cheap, and
-//! [`unwritten`] reports when a codec has written a chunk.
+//! [`unwritten`] reports when a codec has written a chunk. [`memory`] counts what each call holds.
 //!
 //! In a simulated [`host`], time, randomness, tasks, TCP sockets and signals are the simulation's.
 
@@ -40,6 +40,7 @@ pub mod io;
 pub mod known_servers;
 pub mod link;
 pub mod log;
+pub mod memory;
 pub mod messages;
 pub mod metrics;
 pub mod movable;

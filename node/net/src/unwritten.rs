@@ -1,6 +1,7 @@
 //! Detects when h2 or hyper has written the chunks of a body. Neither can flush one stream, and both discard its queued chunks
 //! when it is aborted.
 
+use crate::memory::Charge;
 use bytes::Bytes;
 use std::time::Duration;
 use tokio_util::task::TaskTracker;
@@ -15,7 +16,17 @@ pub struct Unwritten(Option<TaskTracker>);
 impl Unwritten {
     /// Returns the same bytes, which count as unwritten until they are dropped. This costs an allocation.
     pub fn track(&mut self, chunk: Bytes) -> Bytes {
-        with_guard(chunk, self.0.get_or_insert_default().token())
+        self.track_with(chunk, Charge::default())
+    }
+
+    /// Like [`Self::track`], with a charge that lasts as long.
+    pub fn track_with(&mut self, chunk: Bytes, charge: Charge) -> Bytes {
+        with_guard(chunk, (self.0.get_or_insert_default().token(), charge))
+    }
+
+    /// Whether the codec has dropped all tracked chunks.
+    pub fn is_empty(&self) -> bool {
+        self.0.as_ref().is_none_or(TaskTracker::is_empty)
     }
 
     /// Returns when the codec has dropped all tracked chunks, because it has written them or the stream has failed.

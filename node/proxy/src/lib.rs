@@ -12,7 +12,7 @@ mod telemetry;
 
 pub use call::{
     Absences, BufferBudget, CatalogReplica, Context, CookiePolicy, InFlight, Installer, Limits,
-    LookupCache, ReloadSteps, StrictPins,
+    LookupCache, ReloadSteps, StrictPins, enforce_memory_budget,
 };
 pub use listen::{Listener, serve};
 pub use proxies::{Proxies, Range};

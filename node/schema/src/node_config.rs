@@ -481,6 +481,8 @@ pub struct Limits {
     /// The same for HTTP/1.1 connections that have served a call, milliseconds. Default `idle_ms` where that is set, else
     /// 620,000.
     pub http1_idle_ms: Option<u64>,
+    /// The memory for all calls, in bytes. Default two fifths of the memory, and at least the sum of the next two settings.
+    pub memory_bytes: Option<u64>,
     /// The total memory for flow-control windows beyond 256 KiB per stream, which distant clients and workers need, in
     /// bytes. Default an eighth of the memory.
     pub window_bytes: Option<u64>,
@@ -502,6 +504,7 @@ impl Default for Limits {
             handshake_ms: 10_000,
             idle_ms: None,
             http1_idle_ms: None,
+            memory_bytes: None,
             window_bytes: None,
             buffer_bytes: 256 << 20,
             drain_notice_ms: None,

@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 const CALLS: u64 = 256;
 
 /// The maximum number of allocations of a small gRPC call.
-const LIMITS: [(Path, u64); 2] = [(Path::Session, 24), (Path::Stateless, 33)];
+const LIMITS: [(Path, u64); 2] = [(Path::Session, 25), (Path::Stateless, 34)];
 
 #[derive(Clone, Copy, Debug)]
 enum Path {

@@ -81,7 +81,7 @@ pub(super) fn serve_backlog(parts: &Parts, active: &Active, unused: &[String]) {
         active.registry.clone(),
         active.draining.clone(),
     );
-    active.cores.spawn_acceptor("old client listeners", serving);
+    active.cores.spawn_critical("old client listeners", serving);
 }
 
 impl ClientPorts {
@@ -127,7 +127,7 @@ impl ClientPorts {
                 active.registry.clone(),
                 draining.clone(),
             );
-            self.cores.spawn_acceptor("client listeners", serving);
+            self.cores.spawn_critical("client listeners", serving);
             draining.reached(Stage::Draining).await;
             listening.store(false, Ordering::Relaxed);
             self.sockets

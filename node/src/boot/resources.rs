@@ -12,7 +12,7 @@ use tokio::sync::watch;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// As long as for failed calls.
-const REJECTIONS_SHOWN_FOR: Duration = Duration::from_secs(300);
+pub(super) const REJECTIONS_SHOWN_FOR: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct Resources {

@@ -89,6 +89,7 @@ impl Process {
         self.orders.send(Order::Schedule(pb::Schedule {
             left_ms: schedule.left_ms(),
             stage,
+            only_makes_room: schedule.is_leaving && node == Stage::Serving,
         }));
     }
 }

@@ -24,6 +24,7 @@ pub(super) fn of_node(parts: &Parts) -> impl Fn() -> Vec<Warning> + Send + Sync 
     let traffic = parts.activity.traffic.clone();
     let dns = parts.dns.clone();
     let resources = super::resources::watch(config.clone(), parts.counters.clone());
+    let counters = parts.counters.clone();
     move || {
         let catalog = cluster.catalog().state();
         let missing = config.missing_names(peers.tls(), front.as_ref());
@@ -58,6 +59,7 @@ pub(super) fn of_node(parts: &Parts) -> impl Fn() -> Vec<Warning> + Send + Sync 
             paths: paths(&cluster, &catalog, &peers),
             disk: resources.disk,
             has_rejected_clients: resources.has_rejected_clients,
+            memory_user: counters.memory_user(super::resources::REJECTIONS_SHOWN_FOR),
         };
         facts.warnings()
     }

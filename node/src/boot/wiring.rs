@@ -52,12 +52,10 @@ impl Parts {
         clients: Clients,
         (cores, stop): (&Cores, &CancellationToken),
     ) -> Parts {
-        let ahead = config.limits.window_bytes;
-        pontoon_net::budget::set_limit(
-            ahead.map_or_else(memory::window_bytes, |bytes| bytes as usize),
-        );
+        let budgets = memory::Budgets::of(&config.limits);
+        pontoon_net::budget::set_limit(budgets.windows);
         let metrics: Arc<Metrics> = Arc::default();
-        let counters = Arc::new(Counters::new(activity.traffic.clone()));
+        let counters = Arc::new(Counters::new(activity.traffic.clone(), budgets.calls));
         let freshness = Freshness::new(cluster.clone(), config.credentials_without_quorum);
         tasks::spawn(Kind::Critical, "freshness", freshness.clone().watch());
         let logging = old_format::log_until_served(cluster.clone());
@@ -136,6 +134,14 @@ impl Parts {
         let writing = key_uses::write(cluster.clone(), counters.key_uses.clone());
         tasks::spawn(Kind::Critical, "uses of keys", writing);
         let in_flight = Arc::default();
+        // On a core, because the calls of a retired process need it too.
+        cores.spawn_critical(
+            "memory budget",
+            Box::pin(pontoon_proxy::enforce_memory_budget(
+                Arc::clone(&counters),
+                Arc::clone(&in_flight),
+            )),
+        );
         let aborting = super::revocations::abort_calls(cluster.clone(), Arc::clone(&in_flight));
         tasks::spawn(Kind::Critical, "revocations", aborting);
         Parts {

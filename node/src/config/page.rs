@@ -80,6 +80,7 @@ fn full() -> Raw {
             handshake_ms: 1,
             idle_ms: Some(1),
             http1_idle_ms: Some(1),
+            memory_bytes: Some(1),
             window_bytes: Some(1),
             buffer_bytes: 1,
             drain_notice_ms: Some(1),

@@ -47,7 +47,7 @@ pub(super) fn check(raw: &Raw) -> Result<(), ConfigError> {
     Ok(())
 }
 
-fn numbers(raw: &Raw) -> [Number; 19] {
+fn numbers(raw: &Raw) -> [Number; 20] {
     let limits = &raw.limits;
     [
         Number {
@@ -161,6 +161,14 @@ fn numbers(raw: &Raw) -> [Number; 19] {
             max: 86_400_000,
             below: "clients would be disconnected between two calls, and lose the session of the connection",
             above: "unused connections would stay open for more than a day",
+        },
+        Number {
+            key: "limits.memory_bytes",
+            value: limits.memory_bytes.unwrap_or(1 << 30),
+            min: 64 << 20,
+            max: 1 << 42,
+            below: "one request of 32 MiB would take most of it",
+            above: "clients could send more data than fits in memory",
         },
         Number {
             key: "limits.window_bytes",

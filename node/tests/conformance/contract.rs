@@ -168,6 +168,22 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("C-USR-7", "needs a key with a user header: front_ends.rs"),
     ("C-MCP-1", "needs an identity provider: front_ends.rs"),
     ("C-MCP-2", "needs an identity provider: front_ends.rs"),
+    (
+        "C-MEM-1",
+        "needs a node with its own budget: calls/memory.rs",
+    ),
+    (
+        "C-MEM-2",
+        "needs a node with its own budget: calls/memory.rs",
+    ),
+    (
+        "C-MEM-3",
+        "needs a node with its own budget: calls/memory.rs",
+    ),
+    (
+        "C-MEM-4",
+        "needs a node with its own budget: calls/memory.rs",
+    ),
     ("C-PIN-5", "needs --pin strict: calls/cookies.rs"),
     ("C-RID-7", "needs several functions: calls/cookies.rs"),
     ("C-RSM-4", "needs nodes without a quorum: quorum_loss.rs"),

@@ -22,6 +22,9 @@ use tokio_util::sync::CancellationToken;
 
 type Body = BoxBody<Bytes, !>;
 
+/// The events of a completion that takes about two seconds.
+const LONG_EVENTS: usize = 40;
+
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Protocol {
     Http1,
@@ -225,6 +228,23 @@ impl Client {
             tokens += count as u64;
         }
         tokens
+    }
+
+    /// Streams completions that take seconds, so that other such clients queue for long. Returns the number of its calls.
+    pub(super) async fn long_completions(self) -> u64 {
+        let mut calls = 0;
+        while !self.stop.is_cancelled() {
+            let request = self
+                .request("POST", "/v1/chat/completions")
+                .header("x-events", LONG_EVENTS);
+            let mut connection = self
+                .connect([Protocol::Http1, Protocol::Http2][below(2)])
+                .await;
+            let response = connection.send(request, Empty::new().boxed(), 200).await;
+            assert_eq!(text(response).await, events(LONG_EVENTS, 0).concat());
+            calls += 1;
+        }
+        calls
     }
 
     /// Lists the models on new connections. Returns the number of its calls.

@@ -5,6 +5,9 @@ use crate::support::small_cluster::{Call, WITHIN, create_function};
 use crate::support::{cli, ops, turn, wait};
 use pontoon_testing::{Algorithm, Issuer, SigningKey};
 use serde_json::Value;
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::time::Duration;
 
 const STATELESS: [&str; 3] = ["--stateless", "--slots", "2"];
 
@@ -103,6 +106,129 @@ fn o_rld_3_waiting_calls_are_not_charged_again() {
             }));
     }
     calls.into_iter().for_each(|call| drop(call.returns(200)));
+}
+
+#[test]
+fn o_rld_1_call_that_has_queued_for_longer_than_wait_outlasts_reloads() {
+    let _turn = turn();
+    for kind in ["--stateless", "--window=0s"] {
+        let mut single = Single::start(&[kind, "--slots", "1", "--wait", "2s", "--queue", "10m"]);
+        let held = single.hold("/held");
+        let queued = single.call("/short");
+        wait::emulate_delay(Duration::from_secs(3));
+        single.node.reload();
+        single.node.reload();
+        single.worker.release("/held");
+        held.returns(200);
+        queued.returns(200);
+    }
+}
+
+#[test]
+fn o_rld_1_http_1_0_client_of_a_retired_process_is_only_told_to_close() {
+    let _turn = turn();
+    let mut single = Single::start(&STATELESS);
+    let mut socket = TcpStream::connect(&single.node.member.client).expect("a connection");
+    socket.set_read_timeout(Some(WITHIN)).expect("a socket");
+    let keys = single.function.keys(&[]).into_iter();
+    let keys = String::from_iter(keys.map(|(name, value)| format!("{name}: {value}\r\n")));
+    write!(socket, "POST /held HTTP/1.0\r\nhost: x\r\nconnection: keep-alive\r\ncontent-length: 0\r\n{keys}\r\n").expect("sent");
+    single.worker.await_held("/held");
+    single.node.reload();
+    single.worker.release("/held");
+    let text = std::io::read_to_string(socket).expect("a response");
+    assert!(
+        text.contains("connection: close\r\n") && !text.contains("keep-alive"),
+        "{text}"
+    );
+}
+
+#[test]
+fn o_rld_4_process_that_makes_room_sends_no_goaway_during_a_call() {
+    let _turn = turn();
+    let mut single = Single::start(&["--stateless", "--slots", "8"]);
+    let oldest = crate::support::raw::Connection::open(&single.node.member.client);
+    let function = single.function.clone();
+    let call = |path: &str| oldest.exchange("POST", path, &function.keys(&[])).status;
+    assert_eq!(call("/short"), 200);
+    single.node.reload();
+    let mut calls = Vec::new();
+    for number in 0..3 {
+        calls.push(single.hold(&format!("/held-{number}")));
+        single.node.reload();
+    }
+    // The connection is never idle, and has no old call.
+    let Single { node, worker, .. } = &mut single;
+    std::thread::scope(|scope| {
+        let reload = scope.spawn(|| node.reload());
+        let mut earlier = None;
+        for number in 0.. {
+            let path = format!("/held-short-{number}");
+            let sent = path.clone();
+            let response = scope.spawn(move || call(&sent));
+            worker.await_held(&path);
+            let mut ending = Vec::from_iter(earlier.replace((path, response)));
+            ending.extend(earlier.take_if(|_| reload.is_finished()));
+            for (path, response) in ending {
+                worker.release(&path);
+                assert_eq!(response.join().expect("no panic"), 200);
+            }
+            if earlier.is_none() {
+                break;
+            }
+        }
+    });
+    single.node.await_retired(3);
+}
+
+#[test]
+fn c_mem_3_retired_process_keeps_its_memory_budget() {
+    let _turn = turn();
+    let mut single = Single::start(&["--stateless", "--slots", "1", "--queue", "10m"]);
+    single.node.settings = single
+        .node
+        .settings
+        .clone()
+        .with("limits.memory_bytes", 64 << 20);
+    single.node.reload();
+    let held = single.hold("/held");
+    let runtime = pontoon_net::cores::runtime(2).build().expect("a runtime");
+    let mut sender = runtime.block_on(async {
+        let stream = pontoon_net::socket::dial(&single.node.member.client, WITHIN)
+            .await
+            .expect("a connection");
+        let (sender, connection) = h2::client::handshake(stream).await.expect("a handshake");
+        drop(runtime.spawn(connection));
+        sender
+    });
+    let mut uploads = Vec::from_iter((0..300).map(|_| {
+        let keys = single.function.keys(&[]).into_iter();
+        let request = keys.fold(
+            http::Request::post("http://x/short"),
+            |request, (name, value)| request.header(name, value),
+        );
+        sender
+            .send_request(request.body(()).expect("a request"), false)
+            .expect("sent")
+    }));
+    wait::until(WITHIN, "the calls have arrived", || {
+        (single.node.ask(&["node", "show", "n1"])["calls"] == 301).then_some(())
+    });
+    single.node.reload();
+
+    // Only the retired process holds their windows.
+    let body = bytes::Bytes::from(vec![0; 1 << 20]);
+    for (_, upload) in &mut uploads {
+        let _or_aborted = upload.send_data(body.clone(), true);
+    }
+    let first = futures::future::select_all(uploads.iter_mut().map(|(response, _)| response));
+    let first = runtime.block_on(async { tokio::time::timeout(WITHIN, first).await });
+    assert_eq!(
+        first.expect("an abort").0.expect("a response").status(),
+        502
+    );
+    single.worker.release("/held");
+    held.returns(200);
 }
 
 #[test]

@@ -141,6 +141,32 @@ fn reload_under_load(count: usize, rounds: usize) {
         )
     });
 
+    // Its calls queue for longer than `--wait`, so its links must not break.
+    let slow = create_function(
+        first,
+        "slow",
+        &[
+            "--stateless",
+            "--slots",
+            "1",
+            "--wait",
+            "2s",
+            "--queue",
+            "10m",
+        ],
+    );
+    let slow_server = runtime.block_on(Server::start());
+    let ports = Vec::from_iter(nodes.iter().map(|node| node.settings.address("worker")));
+    let ports = Vec::from_iter(ports.iter().map(String::as_str));
+    let mut sidecar = Sidecar::command_with_nodes(
+        &ports,
+        "slow",
+        REGION,
+        &slow_server.address,
+        &slow.worker_key,
+    );
+    let _sidecar = attach(first, &folder, "slow", &mut sidecar);
+
     let mut others = Vec::new();
     let mut completions = Vec::new();
     for node in &nodes {
@@ -166,6 +192,13 @@ fn reload_under_load(count: usize, rounds: usize) {
                 tasks::spawn(Kind::Worker, "pinned", client(&web).pinned(protocol))
             }),
         );
+        for _ in 0..3 / count {
+            others.push(tasks::spawn(
+                Kind::Worker,
+                "long waits",
+                client(&slow).long_completions(),
+            ));
+        }
         others.push(tasks::spawn(
             Kind::Worker,
             "websockets",

@@ -542,6 +542,9 @@ pub struct Schedule {
     /// The stage of the node's drain: 0 serving, 1 leaving, 2 draining, 3 stopped.
     #[prost(uint32, tag = "2")]
     pub stage: u32,
+    /// The node serves, and `stage` is draining only because the process must make room. So its connections close between calls.
+    #[prost(bool, tag = "3")]
+    pub only_makes_room: bool,
 }
 /// The active process's knowledge of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -615,6 +618,9 @@ pub struct Head {
     /// Set if it has passed its limits: for how long it has waited for a worker.
     #[prost(uint64, optional, tag = "8")]
     pub waited_us: ::core::option::Option<u64>,
+    /// It has arrived after the reload, so the memory budget may reject it.
+    #[prost(bool, tag = "9")]
+    pub is_new: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Header {

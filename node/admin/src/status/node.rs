@@ -65,6 +65,8 @@ pub struct OwnFacts {
     pub disk: Option<(u64, u64)>,
     /// It has recently rejected clients at its connection limit.
     pub has_rejected_clients: bool,
+    /// The last user whose calls it has recently rejected or aborted for their memory. The name is empty for calls without a known user.
+    pub memory_user: Option<String>,
 }
 
 /// A node's certificate.
@@ -126,6 +128,7 @@ impl OwnFacts {
             .chain(self.paths.iter().filter_map(|path| self.distance(path)))
             .chain(self.low_space())
             .chain(self.connection_limit())
+            .chain(self.memory_limit())
             .collect()
     }
 
@@ -301,6 +304,21 @@ impl OwnFacts {
                 "delete other files on it, or enlarge it",
             )
         })
+    }
+
+    fn memory_limit(&self) -> Option<Warning> {
+        let user = match self.memory_user.as_deref()? {
+            "" => "unidentified callers".to_owned(),
+            name => format!("user {name:?}"),
+        };
+        Some(warning(
+            Kind::MemoryLimit,
+            format!(
+                "node {} has rejected or aborted calls of {user} in the last 5 minutes, because they held the most of its memory",
+                self.name
+            ),
+            "have the client read its responses and send fewer calls at once, or give the node more memory (limits.memory_bytes)",
+        ))
     }
 
     fn connection_limit(&self) -> Option<Warning> {

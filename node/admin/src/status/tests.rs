@@ -252,7 +252,7 @@ type Change = fn(&mut Situation);
 
 #[test]
 fn each_kind_of_finding_has_a_situation_that_produces_it() {
-    let table: [(Change, &[Kind]); 24] = [
+    let table: [(Change, &[Kind]); 25] = [
         (|_| (), &[]),
         (|it| it.view.nodes[1].has_lost_disk = true, &[Kind::Storage]),
         (|it| it.view.nodes[1].reachable = false, &[Kind::Node]),
@@ -326,6 +326,10 @@ fn each_kind_of_finding_has_a_situation_that_produces_it() {
                 it.state(2).unreached_name_servers = vec![1];
             },
             &[Kind::NameServer],
+        ),
+        (
+            |it| it.own.memory_user = Some("ada".to_owned()),
+            &[Kind::MemoryLimit],
         ),
         (
             |it| it.own.has_rejected_clients = true,

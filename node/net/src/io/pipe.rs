@@ -5,6 +5,7 @@
 //! the same memory with either protocol (C-LSN-2).
 
 use crate::http2::STREAM_WINDOW;
+use crate::memory::Charge;
 use bytes::Bytes;
 use http::HeaderMap;
 use hyper::body::{Body, Frame, SizeHint};
@@ -38,6 +39,7 @@ struct State {
     chunks: VecDeque<Bytes>,
     /// Bytes in `chunks`.
     len: usize,
+    charge: Charge,
     trailers: Option<HeaderMap>,
     end: End,
     /// The reader has yielded once since it read the last data before the abort.
@@ -80,6 +82,17 @@ impl Shared {
 }
 
 impl State {
+    fn set_len(&mut self, len: usize) {
+        self.len = len;
+        self.charge
+            .set(len + self.chunks.len() * size_of::<Bytes>());
+    }
+
+    fn clear(&mut self) {
+        self.chunks = VecDeque::new();
+        self.set_len(0);
+    }
+
     fn wake_reader(&mut self) -> Option<Waker> {
         self.reader.take()
     }
@@ -100,6 +113,22 @@ fn register(slot: &mut Option<Waker>, cx: &Context<'_>) {
 }
 
 impl Writer {
+    /// Reports the size of the unread bytes to this charge.
+    pub fn charge(&mut self, charge: Charge) {
+        self.0.lock().charge = charge;
+    }
+
+    /// Aborts the message, even if it is finished, and frees the bytes that the reader has not taken.
+    pub fn discard(&mut self) {
+        let mut state = self.0.lock();
+        if !state.chunks.is_empty() {
+            state.clear();
+            state.end = End::Open;
+        }
+        drop(state);
+        self.abort();
+    }
+
     /// How many bytes can be sent now.
     pub fn room(&self) -> usize {
         ROOM.saturating_sub(self.0.lock().len)
@@ -143,8 +172,9 @@ impl Writer {
             return false;
         }
         if !bytes.is_empty() {
-            state.len += bytes.len();
+            let len = state.len + bytes.len();
             state.chunks.push_back(bytes);
+            state.set_len(len);
             state.is_drained = false;
         }
         let reader = state.wake_reader();
@@ -205,8 +235,7 @@ impl Drop for Reader {
     fn drop(&mut self) {
         let mut state = self.0.lock();
         state.is_reader_closed = true;
-        state.chunks.clear();
-        state.len = 0;
+        state.clear();
         let writer = state.writer.take();
         drop(state);
         wake(writer);
@@ -225,7 +254,8 @@ impl Body for Reader {
         if let Some(chunk) = state.chunks.pop_front() {
             // A writer that is only waiting for the reader to be dropped is not woken for each chunk.
             let was_full = state.len >= ROOM;
-            state.len -= chunk.len();
+            let len = state.len - chunk.len();
+            state.set_len(len);
             let writer = state.writer.take_if(|_| was_full);
             drop(state);
             wake(writer);

@@ -7,6 +7,7 @@ use super::backlog::{Backlog, BacklogDetector};
 use super::connection::Link;
 use crate::budget::{self, BudgetReservation};
 use crate::clock;
+use crate::memory::TunnelCharge;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_proto::link::{Frame, Item, Tunnel, WINDOW_INITIAL};
@@ -139,6 +140,7 @@ pub(super) struct State {
     send_budget: BudgetReservation,
     /// For the growth of the receive window, or for the unread bytes beyond [`BUFFERED_FREE`] if those are more.
     receive_budget: BudgetReservation,
+    memory: TunnelCharge,
 }
 
 /// Requests to the driver.
@@ -184,6 +186,7 @@ impl Shared {
             backlog: BacklogDetector::default(),
             send_budget: BudgetReservation::default(),
             receive_budget: BudgetReservation::default(),
+            memory: TunnelCharge::default(),
         };
         Self {
             state: Mutex::new(state),
@@ -350,6 +353,7 @@ impl State {
         let growth = self.tunnel.receive_window() - WINDOW_INITIAL;
         let unread = self.tunnel.buffered().saturating_sub(BUFFERED_FREE);
         self.receive_budget.set(growth.max(unread));
+        self.memory.set(self.tunnel.buffered() + self.tunnel.kept());
         if let Some(wanted) = self.tunnel.requested_growth() {
             self.tunnel.grow(self.receive_budget.reserve(wanted));
         }
@@ -398,6 +402,7 @@ impl State {
     /// Frees the memory and the budget that the tunnel does not need at present.
     pub(super) fn release_memory(&mut self) {
         self.tunnel.release_memory();
+        self.memory.set(self.tunnel.buffered() + self.tunnel.kept());
         let needed = (2 * self.tunnel.kept()).saturating_sub(KEPT_FREE);
         self.send_budget.shrink_to(needed);
         if std::mem::take(&mut self.has_written) {

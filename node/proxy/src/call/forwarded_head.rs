@@ -26,6 +26,8 @@ pub(crate) struct Arrival {
     pub(super) at: Instant,
     /// When it began to wait for a worker, if it has passed its limits.
     pub(super) admitted_at: Option<Instant>,
+    /// It has arrived after the reload, so no process has accepted it yet.
+    pub(super) is_new: bool,
 }
 
 /// The request that forwards `parts`. Its ages are measured at `now`.
@@ -61,6 +63,7 @@ pub(super) fn encode(
         is_upgrade,
         age_us: age(arrival.at),
         waited_us: arrival.admitted_at.map(age),
+        is_new: arrival.is_new,
     };
     let mut head = HeaderValue::try_from(STANDARD.encode(head.encode_to_vec())).ok()?;
     head.set_sensitive(true);
@@ -98,6 +101,7 @@ pub(crate) fn decode(forwarded: &request::Parts) -> Option<(request::Parts, bool
         .extension(Arrival {
             at: ago(head.age_us),
             admitted_at: head.waited_us.map(ago),
+            is_new: head.is_new,
         });
     for header in head.headers {
         request = request.header(
@@ -138,6 +142,7 @@ mod tests {
             host::read(&mut read, "example.com");
             assert!(read.headers.contains_key(FUNCTION_ID));
             let arrival = Arrival {
+                is_new: false,
                 at: began,
                 admitted_at: Some(began + Duration::from_secs(2)),
             };

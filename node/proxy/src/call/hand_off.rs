@@ -5,9 +5,11 @@ use super::context::Context;
 use super::exchange::Exchange;
 use super::fault::{self, Extras, ReplyFormat};
 use super::forwarded_head::{self, Arrival};
-use super::in_flight::Claim;
+use super::in_flight::{Claim, EndedBy};
+use super::memory;
 use http::request;
 use pontoon_net::clock;
+use pontoon_net::memory::Holder;
 use pontoon_proto::fault::Fault;
 use pontoon_scheduler::SessionService;
 use std::pin::pin;
@@ -22,7 +24,14 @@ pub(super) async fn run<J: SessionService>(
 ) -> bool {
     // The pause must not use up the time that the call may wait for a worker.
     let paused_at = clock::now();
-    let registration = cx.in_flight.register(connection.number);
+    let registration = cx
+        .in_flight
+        .register(connection.number, Some(&exchange.account));
+    if exchange.account.usage().holder == Holder::Anonymous {
+        exchange
+            .account
+            .assign(Holder::Connection(connection.number));
+    }
     registration.set_claim(Claim::Forwarded);
     exchange.admit(&connection.streams);
     let forward = async {
@@ -47,6 +56,17 @@ pub(super) async fn run<J: SessionService>(
                 fault::render(fault, &ReplyFormat::of(parts), Extras::default()),
                 None,
             );
+        }
+        Err(EndedBy::Memory) => {
+            exchange.evict(memory::ABORTED);
+            if !exchange.is_answered() {
+                let mut format = ReplyFormat::of(parts);
+                format.detail = Some(memory::ABORTED);
+                exchange.answer(
+                    fault::render(Fault::WorkerLost, &format, Extras::default()),
+                    None,
+                );
+            }
         }
         Err(_silent) => drop(exchange.interrupt()),
     }

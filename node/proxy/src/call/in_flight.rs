@@ -8,6 +8,7 @@ pub(crate) use carried::Phase;
 use carried::Carried;
 use parking_lot::Mutex;
 use pontoon_auth::{Access, Caller};
+use pontoon_net::memory::{Account, Ledger};
 use pontoon_proto::id::{FunctionId, KeyId, RequestId, TenantId, VersionId, WorkerId};
 use pontoon_proto::peer::{CallInFlight, EndCallsReply, EndCallsRequest};
 use pontoon_proto::reload::id_bytes;
@@ -47,6 +48,10 @@ struct Entry {
     id: Option<RequestId>,
     /// The tunnel of its latest attempt.
     tunnel: Option<Arc<TunnelState>>,
+    /// A placeholder has none.
+    account: Option<Account>,
+    /// A reload has passed it to this process while it waited.
+    is_passed_on: bool,
     waker: Option<Waker>,
     ended_by: Option<EndedBy>,
     claim: Claim,
@@ -67,7 +72,7 @@ pub(crate) enum Claim {
         has_session: bool,
         has_slot: bool,
     },
-    /// The active process serves it.
+    /// The active process serves it, or only the rest of its response is left.
     Forwarded,
     /// It stands for the call of a retired process to this worker.
     Placeholder(Option<WorkerId>),
@@ -88,6 +93,8 @@ pub(crate) enum EndedBy {
     Operator,
     /// Its client is silent, and it has no session, or that has ended since.
     Silence,
+    /// The node's memory budget is exceeded.
+    Memory,
 }
 
 /// A guard that removes a call's entry when it is dropped.
@@ -103,10 +110,11 @@ impl InFlight {
     }
 
     /// Registers a call of the connection with this number.
-    pub(crate) fn register(&self, connection: u64) -> Registration<'_> {
+    pub(crate) fn register(&self, connection: u64, account: Option<&Account>) -> Registration<'_> {
         let shard = self.shard_of(connection);
         let key = shard.lock().insert(Entry {
             connection,
+            account: account.cloned(),
             ..Entry::default()
         });
         Registration {
@@ -182,6 +190,42 @@ impl InFlight {
         }
         wakers.into_iter().for_each(Waker::wake);
         count
+    }
+
+    /// Ends the calls that the ledger chooses. If there are any, returns the caller of the first, as far as that is known.
+    pub(super) fn evict(&self, ledger: &Ledger) -> Option<Option<Caller>> {
+        let mut calls = Vec::new();
+        let mut ending = Vec::new();
+        for shard in &self.shards {
+            for (key, entry) in shard.lock().iter() {
+                // A reload aborts no call. The old process has had as much memory for those that wait.
+                let is_spared = entry.is_passed_on && matches!(entry.claim, Claim::None);
+                match (&entry.account, entry.ended_by.is_some() || is_spared) {
+                    (None, _) => {}
+                    (Some(account), false) => {
+                        calls.push((account.usage(), (shard, key, account.clone())))
+                    }
+                    (Some(account), true) => ending.push(account.usage()),
+                }
+            }
+        }
+        let mut first = None;
+        let mut wakers = Vec::new();
+        for (shard, key, account) in ledger.choose_aborts(calls, &ending) {
+            // Another call may have its key by now.
+            if let Some(entry) = shard
+                .lock()
+                .get_mut(key)
+                .filter(|entry| entry.account.as_ref() == Some(&account))
+            {
+                entry.ended_by.get_or_insert(EndedBy::Memory);
+                wakers.extend(entry.waker.take());
+                first.get_or_insert_with(|| entry.caller.clone());
+            }
+        }
+        self.epoch.fetch_add(1, Ordering::Release);
+        wakers.into_iter().for_each(Waker::wake);
+        first
     }
 
     /// The users who have calls in flight, as far as a drain reports them.
@@ -264,6 +308,10 @@ impl Registration<'_> {
     /// Records that only `--manage` allows the call's route.
     pub(crate) fn set_needs_manage(&self) {
         self.shard.lock()[self.key].access.needs_manage = true;
+    }
+
+    pub(super) fn set_passed_on(&self) {
+        self.shard.lock()[self.key].is_passed_on = true;
     }
 
     pub(crate) fn set_id(&self, id: RequestId) {

@@ -24,6 +24,7 @@ mod in_flight;
 mod last_resort;
 mod limits;
 mod local;
+mod memory;
 mod models;
 mod origin;
 mod pipeline;
@@ -48,6 +49,7 @@ pub use in_flight::InFlight;
 pub(crate) use in_flight::{Claim, EndedBy, Phase};
 pub use limits::Limits;
 pub use local::install::Installer;
+pub use memory::enforce_memory_budget;
 pub use models::cache::LookupCache;
 pub(crate) use origin::Origin;
 pub use reload_steps::ReloadSteps;
@@ -65,6 +67,7 @@ use pontoon_auth::Caller;
 use pontoon_health::Ending;
 use pontoon_llm::Route;
 use pontoon_net::drain::{Draining, Stage};
+use pontoon_net::memory::Holder;
 use pontoon_net::{clock, random, tasks};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Head;
@@ -132,6 +135,14 @@ impl<J: SessionService> Call<'_, J> {
         }
     }
 
+    /// Whether it has arrived before a reload, at a process that has retired since.
+    fn is_passed_on(&self) -> bool {
+        self.parts
+            .extensions
+            .get::<Arrival>()
+            .is_some_and(|arrival| !arrival.is_new)
+    }
+
     /// When it passed its limits, if that was in a process that a reload has replaced.
     fn admitted_at(&self) -> Option<Instant> {
         self.parts.extensions.get::<Arrival>()?.admitted_at
@@ -161,7 +172,9 @@ pub(crate) fn serve<J: SessionService>(
     let open = connection.begin_call();
     let gauge = cx.counters.calls.enter();
     tasks::boxed(|| async move {
-        let mut exchange = Exchange::new(body, responder);
+        let account = cx.counters.memory.open(memory::header_bytes(&parts));
+        let mut exchange = Exchange::new(body, responder, account);
+        let is_retired = cx.in_flight.has_reached(Phase::Retired);
         let is_unhealthy = || cx.is_unhealthy();
         let is_serving = |draining: &Draining, cx: &Context<J>| {
             draining.stage() == Stage::Serving && !cx.is_unhealthy()
@@ -169,15 +182,24 @@ pub(crate) fn serve<J: SessionService>(
         let is_probe = local::probe::has_credential(&parts) && is_serving(&draining, &cx);
         let mut carried = None;
         // `None` if the active process must serve the call.
-        let ending = if cx.in_flight.has_reached(Phase::Retired) {
+        let ending = if is_retired {
             None
         } else if local::watches_health(&parts) {
-            Box::pin(local::watch_health(
-                &mut exchange,
-                &mut draining,
-                is_unhealthy,
-            ))
-            .await;
+            if cx.counters.memory.admits(Holder::Anonymous) {
+                Box::pin(local::watch_health(
+                    &mut exchange,
+                    &mut draining,
+                    &cx.reload.leaving,
+                    is_unhealthy,
+                ))
+                .await;
+            } else {
+                let format = fault::ReplyFormat::of(&parts);
+                exchange.answer(
+                    fault::render(Fault::RateExceeded, &format, fault::Extras::default()),
+                    None,
+                );
+            }
             Some(Ending::Here)
         } else if !is_probe
             && let Some((response, trailers)) = local::answer(
@@ -194,7 +216,9 @@ pub(crate) fn serve<J: SessionService>(
             exchange.answer(response, None);
             Some(Ending::Here)
         } else {
-            let registration = cx.in_flight.register(connection.number);
+            let registration = cx
+                .in_flight
+                .register(connection.number, Some(&exchange.account));
             let last_resort;
             let call = {
                 let mut head = Head::read(&parts.headers);
@@ -229,6 +253,9 @@ pub(crate) fn serve<J: SessionService>(
                     is_probe,
                 }
             };
+            if call.is_passed_on() {
+                registration.set_passed_on();
+            }
             let mut progress = Progress::begin(&call, &mut log);
             let ending = {
                 let run = pin!(pipeline::run(
@@ -242,6 +269,7 @@ pub(crate) fn serve<J: SessionService>(
             let ending = ending.unwrap_or_else(|cause| {
                 Some(match cause {
                     EndedBy::Operator => progress.abort(&call, &mut exchange),
+                    EndedBy::Memory => progress.evict(&call, &mut exchange),
                     EndedBy::Silence => progress.interrupt(&call, &mut exchange),
                 })
             });
@@ -278,13 +306,13 @@ pub(crate) fn serve<J: SessionService>(
             }
         } else {
             drop(carried);
-            let earlier = parts
-                .extensions
-                .get::<Arrival>()
-                .and_then(|arrival| arrival.admitted_at);
+            let earlier = parts.extensions.get::<Arrival>();
             let arrival = Arrival {
                 at: arrived_at,
-                admitted_at: log.admitted_at.or(earlier),
+                admitted_at: log
+                    .admitted_at
+                    .or(earlier.and_then(|arrival| arrival.admitted_at)),
+                is_new: is_retired && earlier.is_none_or(|arrival| arrival.is_new),
             };
             is_abandoned = Box::pin(hand_off::run(
                 &cx,
@@ -296,14 +324,48 @@ pub(crate) fn serve<J: SessionService>(
             .await;
         }
         if exchange.has_unfinished_response() {
-            tokio::select! {
-                biased;
-                () = Box::pin(exchange.finish_response()) => {}
-                () = draining.reached(Stage::Stopped) => {}
-            }
+            Box::pin(finish_response(
+                &cx.in_flight,
+                connection.number,
+                &mut exchange,
+                &mut draining,
+            ))
+            .await;
         }
         exchange.finish();
         open.end(is_abandoned, cx.limits.resets_max);
         drop(gauge);
     })
+}
+
+/// Forwards the last bytes of a failed worker, unless the node stops or needs their memory.
+async fn finish_response(
+    calls: &InFlight,
+    connection: u64,
+    exchange: &mut Exchange,
+    draining: &mut Draining,
+) {
+    let account = exchange.account.clone();
+    let is_evicted = {
+        let mut finish = pin!(async {
+            tokio::select! {
+                biased;
+                () = exchange.finish_response() => {}
+                () = draining.reached(Stage::Stopped) => {}
+            }
+        });
+        loop {
+            let registration = calls.register(connection, Some(&account));
+            registration.set_claim(Claim::Forwarded);
+            match registration.unless_ended(finish.as_mut()).await {
+                Ok(()) => break false,
+                Err(EndedBy::Memory) => break true,
+                // A client that is silent for a while still gets them.
+                Err(_) => {}
+            }
+        }
+    };
+    if is_evicted {
+        exchange.evict(memory::ABORTED);
+    }
 }

@@ -20,7 +20,7 @@ use super::local::{function_health, mint};
 use super::progress::Progress;
 use super::select::{self, Selected, Versions};
 use super::stop::Stop;
-use super::{Call, acquire, models};
+use super::{Call, acquire, memory, models};
 use futures::FutureExt as _;
 use pontoon_health::Ending;
 use pontoon_net::clock;
@@ -92,6 +92,7 @@ async fn prepare<J: SessionService>(
     }
     let mut versions = Versions::Any;
     let mut waiting_since = call.admitted_at();
+    let mut is_first_pass = true;
     loop {
         let mut identity = unless_left(
             call.registration,
@@ -99,6 +100,9 @@ async fn prepare<J: SessionService>(
             pin!(authenticate(call, progress)),
         )
         .await?;
+        if std::mem::take(&mut is_first_pass) {
+            memory::admit(call, exchange, &identity.caller)?;
+        }
         if !identity.caller.is_stranger() {
             exchange.admit(&call.connection.streams);
         }

@@ -9,7 +9,7 @@ use super::rewrite::set_cookies::CookieUpdate;
 use super::rewrite::{call_id, cors, headers};
 use super::stop::{CallError, Reason, Stop};
 use super::wasted_calls::WastedCalls;
-use super::{Call, budget};
+use super::{Call, budget, memory};
 use crate::telemetry::access_log::AccessLog;
 use http::HeaderMap;
 use http::header::{CACHE_CONTROL, HeaderValue, ORIGIN, WWW_AUTHENTICATE};
@@ -114,6 +114,29 @@ impl<'a> Progress<'a> {
             Fault::NoWorkerInTime
         };
         self.reject(call, exchange, fault.into())
+    }
+
+    /// Ends a call to free its memory.
+    pub(super) fn evict<J: SessionService>(
+        &mut self,
+        call: &Call<'_, J>,
+        exchange: &mut Exchange,
+    ) -> Ending {
+        self.log.reason = Some(memory::ABORTED);
+        let end = exchange.evict(memory::ABORTED);
+        if exchange.is_answered() {
+            return Ending::Forwarded(end);
+        }
+        let fault = if exchange.attempts > 0 {
+            Fault::WorkerLost
+        } else {
+            Fault::RateExceeded
+        };
+        self.reject(
+            call,
+            exchange,
+            CallError::because(fault, Reason::Public(memory::ABORTED)),
+        )
     }
 
     /// Ends a call of a silent client, as if its connection had closed.

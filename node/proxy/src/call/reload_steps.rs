@@ -24,6 +24,8 @@ pub struct ReloadSteps {
     pub(crate) waiting: Mutex<Vec<Instant>>,
     /// Cancelled once the successor is active.
     pub(crate) committed: CancellationToken,
+    /// Cancelled once this retired process must make room for another (O-RLD-4).
+    pub(crate) leaving: CancellationToken,
     /// The connections on which older processes forward requests to this one.
     pub(crate) forwarders: Arc<Gauge>,
 }
@@ -45,6 +47,7 @@ impl ReloadSteps {
             paused: CancellationToken::new(),
             waiting: Mutex::default(),
             committed: CancellationToken::new(),
+            leaving: CancellationToken::new(),
             forwarders: Arc::default(),
         }
     }

@@ -6,10 +6,9 @@
 use super::acceptor::ClientStream;
 use super::h1_body::ResponseBody;
 use super::h1_state::{self, Activity, Decision, Event, Input, Shutdown, State};
-use super::h1_stream::{Signals, Stream};
+use super::h1_stream::{self, Signals, Stream};
 use super::h2::{self, LAST_CALLS};
 use super::{h2c, websocket};
-use crate::call::Limits;
 use crate::call::Phase;
 use crate::call::exchange::body::Source;
 use crate::call::exchange::responder::{Http1, Responder};
@@ -71,13 +70,14 @@ pub(super) async fn serve<J: SessionService>(
     let mut builder = http1::Builder::new();
     builder
         .max_header_size(limits.header_list as usize)
+        .max_buf_size(h1_stream::READ_MAX.max(limits.header_list as usize))
         .max_headers(pontoon_net::http1::REQUEST_HEADERS_MAX)
         // `run` decides whether EOF means that the client has left.
         .half_close(true)
         .auto_date_header(false);
     let serving = builder.serve_connection(TokioIo::new(io), service);
     let serving = Box::pin(serving.with_upgrades());
-    let (result, going) = match run(serving, &connection, &signals, &draining, limits).await {
+    let (result, going) = match run(serving, &cx, &connection, &signals, &draining).await {
         Http1End::Finished(result, going) => (result, going),
         Http1End::Aborted(CloseReason::Drained) => return close(&connection, CloseReason::Drained),
         Http1End::Aborted(reason) => return reason,
@@ -126,11 +126,12 @@ enum Http1End {
 /// Drives the codec. Returning drops it, along with any request that is waiting for a response.
 async fn run<J: SessionService>(
     mut serving: Pin<Box<http1::UpgradeableConnection<TokioIo<Stream>, Calls<J>>>>,
+    cx: &Context<J>,
     connection: &Arc<Connection<J::Handle>>,
     signals: &Signals,
     draining: &Draining,
-    limits: Limits,
 ) -> Http1End {
+    let limits = &cx.limits;
     let mut shutdown = Shutdown::No;
     let mut headers_since = None;
     let mut sweep = clock::now();
@@ -142,6 +143,16 @@ async fn run<J: SessionService>(
             sweep = connection.sweep(now, now + limits.idle);
         }
         let state = signals.state();
+        // A busy connection closes with its next response.
+        if shutdown == Shutdown::No
+            && calls == 0
+            && cx.in_flight.has_reached(Phase::Retired)
+            && connection.rebalance_due(cx).is_some()
+            && connection.may_rebalance(cx, now)
+        {
+            serving.as_mut().graceful_shutdown();
+            shutdown = Shutdown::Idle;
+        }
         headers_since = headers_since
             .or(Some(now))
             .filter(|_| state.input == Input::Headers && calls == 0);
@@ -150,7 +161,7 @@ async fn run<J: SessionService>(
             None if calls == 0 => Activity::IdleSince(idle_since),
             None => Activity::Call,
         };
-        let due = match h1_state::decide(state, activity, shutdown, &limits, now) {
+        let due = match h1_state::decide(state, activity, shutdown, limits, now) {
             Decision::WaitUntil(due) => due,
             Decision::CloseIdle => {
                 serving.as_mut().graceful_shutdown();
@@ -373,6 +384,10 @@ impl<J: SessionService> Service<Request<Incoming>> for Calls<J> {
                 let headers = answer.headers_mut();
                 headers.remove("keep-alive");
                 headers.insert(CONNECTION, HeaderValue::from_static("close"));
+                // hyper would add `keep-alive` to an HTTP/1.1 response for this client.
+                if http10 {
+                    *answer.version_mut() = Version::HTTP_10;
+                }
             }
             Ok(answer.map(|reader| ResponseBody { reader, signals }))
         })

@@ -4,7 +4,7 @@
 use super::acceptor::ClientStream;
 use super::h1_state::{Event, Input, State};
 use crate::call::exchange::interim::Interim;
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes};
 use parking_lot::Mutex;
 use pontoon_net::io::linger::Linger;
 use pontoon_net::io::prefixed::Prefixed;
@@ -17,6 +17,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
+use tokio_util::io::poll_read_buf;
 
 /// The number of unacknowledged keepalive probes that a session's WebSocket outlasts. They are 5 s apart, which makes five minutes.
 const WEBSOCKET_PROBES: u32 = 58;
@@ -88,7 +89,16 @@ pub(super) struct Stream {
     linger: Linger,
     /// The codec has a read pending.
     reads: bool,
+    /// The number of bytes read since the last write.
+    received: usize,
 }
+
+/// The sizes of a read. The codec's buffer grows with them, and it stays that large while a request waits.
+const READ_MIN: usize = 16 << 10;
+pub(super) const READ_MAX: usize = 128 << 10;
+
+/// Between those limits, a read has at most this fraction of the request's earlier bytes.
+const READ_PART: usize = 8;
 
 /// Maximum number of bytes to read ahead of the codec.
 const AHEAD: usize = 1024;
@@ -100,6 +110,7 @@ impl Stream {
             signals,
             linger: Linger::default(),
             reads: false,
+            received: 0,
         }
     }
 
@@ -167,12 +178,13 @@ impl AsyncRead for Stream {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let before = buf.filled().len();
         let room = buf.remaining();
-        let read = Pin::new(&mut this.io).poll_read(cx, buf);
+        let allowed = (this.received / READ_PART).max(READ_MIN);
+        let read = poll_read_buf(Pin::new(&mut this.io), cx, &mut buf.limit(allowed));
         this.reads = read.is_pending();
-        ready!(read)?;
-        if buf.filled().len() > before {
+        let length = ready!(read)?;
+        if length > 0 {
+            this.received += length;
             this.signals.step(Event::Bytes);
             if this.signals.is_silent.load(Ordering::Relaxed) {
                 this.signals.returned.notify_one();
@@ -192,6 +204,7 @@ impl AsyncWrite for Stream {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.poll_interim(cx))?;
+        this.received = 0;
         Pin::new(&mut this.io).poll_write(cx, buf)
     }
 
@@ -202,6 +215,7 @@ impl AsyncWrite for Stream {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.poll_interim(cx))?;
+        this.received = 0;
         Pin::new(&mut this.io).poll_write_vectored(cx, bufs)
     }
 
@@ -266,7 +280,7 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(stream.io.prefix_len(), AHEAD);
-        let mut piece = vec![0; SENT / 2];
+        let mut piece = vec![0; READ_MIN];
         assert_eq!(stream.read(&mut piece).await.unwrap(), piece.len());
         let mut rest = Vec::new();
         stream.read_to_end(&mut rest).await.unwrap();

@@ -115,7 +115,7 @@ fn placeholder(
         .map(|connection| connection.begin_call());
     let counted = cx.counters.calls.enter();
     Some(async move {
-        let registration = cx.in_flight.register(call.connection);
+        let registration = cx.in_flight.register(call.connection, None);
         registration.set_claim(Claim::Placeholder(worker));
         registration.set_caller(&caller, Some(user.function));
         if call.needs_manage {

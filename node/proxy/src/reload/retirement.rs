@@ -63,6 +63,13 @@ impl Retirement {
                 .get(&status.connection)
                 .into_iter()
                 .for_each(|connection| connection.set_status(*status)),
+            Order::Schedule(schedule) if schedule.only_makes_room => {
+                self.0.cx.reload.leaving.cancel();
+                connections()
+                    .own
+                    .values()
+                    .for_each(|connection| connection.make_room());
+            }
             Order::EndCall(call) => self.0.cx.in_flight.end_carried(call),
             Order::Reconnect(_) => {
                 let all = connections();

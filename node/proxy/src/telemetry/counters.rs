@@ -2,13 +2,17 @@
 //! each series.
 
 use super::close::CloseReason;
-use pontoon_auth::KeyUses;
+use parking_lot::Mutex;
+use pontoon_auth::{Caller, KeyUses};
 use pontoon_health::Traffic;
-
+use pontoon_net::clock;
+use pontoon_net::memory::Ledger;
 use pontoon_net::metrics::{Counter, Gauge, Histogram, PREFIX, header, sample};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Ignored;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The client-side counters of one node.
 #[derive(Debug, Default)]
@@ -46,17 +50,36 @@ pub struct Counters {
     pub malformed_options: Counter,
     /// The recently used keys.
     pub key_uses: Arc<KeyUses>,
+    /// The memory of calls.
+    pub memory: Arc<Ledger>,
+    /// The last user whose call the memory budget has rejected or aborted, and when.
+    memory_user: Mutex<Option<(String, Instant)>>,
     faults: [Counter; Fault::ALL.len()],
     pub(crate) traffic: Traffic,
 }
 
 impl Counters {
-    /// Counters that record each finished call in `traffic`.
-    pub fn new(traffic: Traffic) -> Self {
+    /// Counters that record each finished call in `traffic`, for a node whose calls may hold `memory` bytes.
+    pub fn new(traffic: Traffic, memory: usize) -> Self {
         Self {
             traffic,
+            memory: Arc::new(Ledger::new(memory)),
             ..Self::default()
         }
+    }
+
+    /// Records that the memory budget has rejected or aborted a call of this caller.
+    pub(crate) fn note_memory_user(&self, caller: Option<&Caller>) {
+        let name = caller
+            .filter(|caller| !caller.is_stranger())
+            .map(Caller::user);
+        *self.memory_user.lock() = Some((name.unwrap_or_default(), clock::now()));
+    }
+
+    /// The last such user `within` that time. The name is empty for calls without a known user.
+    pub fn memory_user(&self, within: Duration) -> Option<String> {
+        let (name, at) = self.memory_user.lock().clone()?;
+        (at.elapsed() < within).then_some(name)
     }
 
     /// Counts the end of a client connection.
@@ -182,6 +205,20 @@ impl Counters {
             ),
             &[(&[], pontoon_net::budget::booked() as u64)],
         );
+        for (name, help, bytes) in [
+            (
+                "memory_bytes",
+                "Memory that is held for calls, in bytes.",
+                self.memory.used(),
+            ),
+            (
+                "memory_limit_bytes",
+                "The limit of the memory for calls, in bytes.",
+                self.memory.limit(),
+            ),
+        ] {
+            write(out, OURS, (name, "gauge", help), &[(&[], bytes as u64)]);
+        }
         write(
             out,
             OURS,

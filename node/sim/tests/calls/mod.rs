@@ -21,6 +21,7 @@ mod front_ends;
 mod function_names;
 mod isolation;
 mod lost_machines;
+mod memory;
 mod models;
 mod objects;
 mod open_routes;

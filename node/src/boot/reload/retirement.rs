@@ -226,7 +226,11 @@ impl Schedule {
         self.goaway_at = self.goaway_at.min(new.goaway_at);
         self.deadline = self.deadline.min(new.deadline);
         self.ordered = STAGES
-            .get(order.stage as usize)
+            .get(if order.only_makes_room {
+                0
+            } else {
+                order.stage as usize
+            })
             .copied()
             .unwrap_or(Stage::Stopped);
     }
@@ -334,11 +338,13 @@ mod tests {
         schedule.update(&pb::Schedule {
             left_ms: 10_000,
             stage: 0,
+            only_makes_room: false,
         });
         assert_eq!(stages(schedule, [4, 5, 10]), in_order);
         schedule.update(&pb::Schedule {
             left_ms: 99_000,
             stage: 2,
+            only_makes_room: false,
         });
         assert_eq!(
             stages(schedule, [0, 5, 10]),
@@ -347,6 +353,7 @@ mod tests {
         schedule.update(&pb::Schedule {
             left_ms: 99_000,
             stage: 0,
+            only_makes_room: false,
         });
         assert_eq!(stages(schedule, [4, 5, 10]), in_order);
     }

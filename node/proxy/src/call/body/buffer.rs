@@ -10,6 +10,7 @@ use bytes::Bytes;
 use http::HeaderMap;
 use http::header::{CONTENT_LENGTH, EXPECT};
 use pontoon_net::clock;
+use pontoon_net::memory::Charge;
 use pontoon_proto::fault::Fault;
 use pontoon_scheduler::SessionService;
 use std::future::poll_fn;
@@ -17,7 +18,7 @@ use std::time::Duration;
 use tokio::time::{timeout, timeout_at};
 
 /// A body needs a reservation only once more than this many bytes have arrived. So small requests never wait, and a declared
-/// length alone takes nothing. Any stream may hold four times as much in its flow-control window.
+/// length alone takes nothing. Every stream's flow-control window is larger.
 const UNRESERVED_MAX: usize = 64 << 10;
 
 /// How long a request waits for its reservation.
@@ -47,10 +48,22 @@ pub(crate) enum Limits {
 }
 
 /// A body and its memory reservation, which is released when the last of its bytes is dropped.
-#[derive(Default)]
 struct Buffer {
     bytes: Vec<u8>,
     reservation: Option<Reservation>,
+    charge: Charge,
+    /// The number of bytes whose credit is released. Without a reservation it is kept, so that a waiting request holds one window in all.
+    released: usize,
+}
+
+impl Buffer {
+    fn release(&mut self, exchange: &mut Exchange) {
+        let more = self.bytes.len() - std::mem::replace(&mut self.released, self.bytes.len());
+        exchange
+            .body
+            .iter_mut()
+            .for_each(|source| source.release(more));
+    }
 }
 
 impl AsRef<[u8]> for Buffer {
@@ -72,12 +85,19 @@ pub(crate) async fn read<J: SessionService>(
     max: usize,
     limits: Limits,
 ) -> Result<Bytes, Stop> {
-    let mut buffer = Buffer::default();
+    let mut buffer = Buffer {
+        bytes: Vec::new(),
+        reservation: None,
+        released: 0,
+        charge: exchange.account.charge(0),
+    };
     let filled = fill(call, &mut buffer, exchange, user, max, limits).await;
+    buffer.release(exchange);
     if let Some(reservation) = &mut buffer.reservation {
         buffer.bytes.shrink_to_fit();
         reservation.shrink_to(buffer.bytes.len());
     }
+    buffer.charge.set(buffer.bytes.len());
     let read = Bytes::from_owner(buffer);
     match filled {
         Ok(Filled::Whole(trailers)) => {
@@ -117,6 +137,7 @@ async fn fill<J: SessionService>(
     if headers.contains_key(EXPECT) {
         exchange.responder.send_continue();
     }
+    exchange.end_wait();
     let mut deadline = clock::now() + TIMEOUT;
     let reservation_timeout = match limits {
         Limits::Reject => RESERVATION_TIMEOUT,
@@ -140,6 +161,7 @@ async fn fill<J: SessionService>(
             }
         };
         let length = buffer.bytes.len() + frame.len();
+        buffer.charge.set(length + source.codec_bytes());
         let mut within_limits = if length > most {
             Err(Fault::BodyTooLarge)
         } else {
@@ -152,6 +174,8 @@ async fn fill<J: SessionService>(
             .as_ref()
             .map_or(UNRESERVED_MAX, Reservation::bytes);
         if within_limits.is_ok() && length > reserved {
+            // The exchange counts the source while the request waits.
+            buffer.charge.set(length);
             let began = clock::now();
             let reservation = buffer
                 .reservation
@@ -162,12 +186,12 @@ async fn fill<J: SessionService>(
                 grown = timeout(reservation_timeout, reservation.grow(step, most)) => grown,
                 () = exchange.client_leaves() => return Ok(Filled::Left),
                 () = call.registration.reached(Phase::Paused) => {
-                    exchange.body.iter_mut().for_each(|source| source.release(frame.len()));
                     buffer.bytes.extend_from_slice(&frame);
                     return Ok(Filled::Paused);
                 }
             };
             deadline += began.elapsed();
+            exchange.end_wait();
             if grown.is_ok() {
                 buffer
                     .bytes
@@ -176,17 +200,16 @@ async fn fill<J: SessionService>(
                 within_limits = Err(Fault::RateExceeded);
             }
         }
-        if limits == Limits::Reject {
-            within_limits?;
-        }
-        let source = exchange.body.as_mut().ok_or(Fault::Internal)?;
-        source.release(frame.len());
         // Beyond its capacity, the vector must not double.
         if within_limits.is_err() {
             buffer.bytes.reserve_exact(frame.len());
         }
         buffer.bytes.extend_from_slice(&frame);
         within_limits?;
+        // Without a share, its credit would be missing from the connection's window.
+        if buffer.reservation.is_some() || !exchange.share.is_counted() {
+            buffer.release(exchange);
+        }
         exchange.share.set(0, length);
     };
     Ok(trailers.map_or(Filled::Left, |trailers| {

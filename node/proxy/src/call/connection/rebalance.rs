@@ -42,7 +42,7 @@ pub(super) struct Rebalancing {
     accepted: Instant,
     /// The count of [`Absences`](crate::call::Absences) that it has read.
     seen: usize,
-    /// When it is due because of a region's return.
+    /// When it is due because of a region's return, or because its process must end.
     returned: Option<Instant>,
     /// When this node, while withdrawn, first rejected one of its calls.
     rejected: Option<Instant>,
@@ -97,9 +97,28 @@ impl<M: SessionHandle> Connection<M> {
         self.sweep_soon.notify_one();
     }
 
+    /// Makes the connection due, because its retired process must end.
+    pub(crate) fn make_room(&self) {
+        let now = clock::now();
+        let mut state = self.state();
+        state.rebalancing.returned = Some(state.rebalancing.returned.map_or(now, |at| at.min(now)));
+        drop(state);
+        self.sweep_soon.notify_one();
+    }
+
     /// When the connection should close, if at all.
     pub(crate) fn rebalance_due<J: SessionService>(&self, cx: &Context<J>) -> Option<Due> {
-        if !self.has_calls.load(Ordering::Relaxed) || cx.in_flight.has_reached(Phase::Paused) {
+        let due = |from, patience| Due {
+            from,
+            forced_from: from + patience,
+        };
+        if cx.in_flight.has_reached(Phase::Paused) {
+            let since = self.state().rebalancing.returned;
+            return since
+                .filter(|_| cx.reload.leaving.is_cancelled())
+                .map(|from| due(from, PATIENCE));
+        }
+        if !self.has_calls.load(Ordering::Relaxed) {
             return None;
         }
         let state = &mut self.state().rebalancing;
@@ -113,10 +132,6 @@ impl<M: SessionHandle> Connection<M> {
                 .map(|end| end + delay);
         }
         state.rejected = state.rejected.filter(|_| cx.catalog.is_withdrawn());
-        let due = |from, patience| Due {
-            from,
-            forced_from: from + patience,
-        };
         let rejected = state.rejected.map(|from| due(from, PATIENCE_WITHDRAWN));
         rejected.or(state.returned.map(|from| due(from, PATIENCE)))
     }
@@ -127,7 +142,10 @@ impl<M: SessionHandle> Connection<M> {
         if now < state.rebalancing.stays_until {
             return false;
         }
-        let stays = cx.catalog.is_failing_open() || state.needs_connection(&cx.sessions);
+        let stays = match &state.retired {
+            Some(retired) => retired.status.is_pinned,
+            None => cx.catalog.is_failing_open() || state.needs_connection(&cx.sessions),
+        };
         if stays {
             state.rebalancing.stays_until = now + STAY;
         }

@@ -16,8 +16,10 @@ use http::HeaderMap;
 use hyper::body::{Body as _, Incoming};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use pontoon_net::http2::LOCAL_WINDOW;
 use pontoon_net::io::pipe;
 use pontoon_net::io::pipe::Writer;
+use pontoon_net::memory::Charge;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_tunnel::Lease;
 use std::mem::MaybeUninit;
@@ -64,6 +66,8 @@ pub(crate) struct Resumed {
 pub(crate) struct Message {
     body: Incoming,
     trailers: Option<Box<HeaderMap>>,
+    /// The size of the last chunk, which is about that of hyper's read buffer.
+    last_chunk: usize,
     /// Keeps the tunnel from being reused until the body is dropped.
     _lease: Option<Lease>,
 }
@@ -127,6 +131,7 @@ impl Source {
         Source::H1(Message {
             body,
             trailers: None,
+            last_chunk: 0,
             _lease: lease,
         })
     }
@@ -171,6 +176,28 @@ impl Source {
             }
             Source::Text(text, _) => text.read_ahead(cx),
             Source::H1(_) | Source::Raw(_) | Source::Buffered(..) | Source::Joined(_) => 0,
+        }
+    }
+
+    /// An estimate of the bytes that an HTTP/1.1 codec holds: its read buffer, and the next chunk.
+    pub(crate) fn codec_bytes(&self) -> usize {
+        match self {
+            Source::H1(message) if message.body.is_end_stream() => 0,
+            Source::H1(message) => 2 * message.last_chunk,
+            Source::Text(text, _) => text.codec_bytes(),
+            Source::Resumed(body) => body.rest.codec_bytes(),
+            Source::H2(_) | Source::Raw(_) | Source::Buffered(..) | Source::Joined(_) => 0,
+        }
+    }
+
+    /// Like [`Self::codec_bytes`] for a request that waits. If a reload passes it on, the successor holds no more than this.
+    pub(super) fn waiting_bytes(&self) -> usize {
+        match self {
+            Source::H1(message) if message.last_chunk == 0 => {
+                let length = message.body.size_hint().upper().unwrap_or(u64::MAX);
+                length.min(LOCAL_WINDOW.into()) as usize
+            }
+            _ => self.codec_bytes(),
         }
     }
 
@@ -243,7 +270,10 @@ impl Source {
                     return Poll::Ready(Some(Err(StreamError::default())));
                 };
                 match frame.into_data() {
-                    Ok(data) => return Poll::Ready(Some(Ok(data))),
+                    Ok(data) => {
+                        message.last_chunk = data.len();
+                        return Poll::Ready(Some(Ok(data)));
+                    }
                     Err(frame) => {
                         // HTTP/2 rejects hop-by-hop trailers, which would leave the other stream unterminated.
                         let mut trailers = frame.into_trailers().ok();
@@ -348,20 +378,41 @@ impl Sink {
         }
     }
 
-    /// Sends bytes for which there is capacity.
+    /// Makes the bytes in a pipe count against this charge's account.
+    pub(super) fn charge(&mut self, charge: &Charge) {
+        match self {
+            Sink::H2(_) => {}
+            Sink::Pipe(writer) => writer.charge(charge.another(0)),
+            Sink::Web(sink, _) => sink.charge(charge),
+        }
+    }
+
+    /// Frees the bytes that the receiver has not taken, by a reset. Returns false if an HTTP/2 stream has none, and stays open.
+    pub(super) fn discard(&mut self) -> bool {
+        match self {
+            Sink::H2(stream) if !stream.has_unwritten() => return false,
+            Sink::H2(stream) => stream.reset(Reason::ENHANCE_YOUR_CALM),
+            Sink::Pipe(writer) => writer.discard(),
+            Sink::Web(sink, _) => return sink.discard(),
+        }
+        true
+    }
+
+    /// Sends bytes for which there is capacity. While h2 has them, they count against the account of `charge`.
     pub(crate) fn send(
         &mut self,
         cx: &mut Context<'_>,
         bytes: Bytes,
         next: Next,
+        charge: &Charge,
     ) -> Result<(), Option<Reason>> {
         match self {
-            Sink::H2(stream) => stream.send(cx, bytes, next),
+            Sink::H2(stream) => stream.send(cx, bytes, next, charge),
             Sink::Pipe(writer) => {
                 let taken = writer.send(bytes) && (next != Next::End || writer.finish(None));
                 taken.then_some(()).ok_or(None)
             }
-            Sink::Web(sink, web) => sink.send(cx, web.encode(bytes), next),
+            Sink::Web(sink, web) => sink.send(cx, web.encode(bytes), next, charge),
         }
     }
 
@@ -373,7 +424,12 @@ impl Sink {
             Sink::Web(sink, web) => {
                 if let Some(trailers) = trailers {
                     let mut nobody = Context::from_waker(Waker::noop());
-                    sink.send(&mut nobody, web.trailers(&trailers), Next::More)?;
+                    sink.send(
+                        &mut nobody,
+                        web.trailers(&trailers),
+                        Next::More,
+                        &Charge::default(),
+                    )?;
                 }
                 sink.finish(None)
             }

@@ -26,6 +26,7 @@ use h2::Reason;
 use http::HeaderMap;
 use pontoon_net::grpc::Messages;
 use pontoon_net::http2::STREAM_WINDOW;
+use pontoon_net::memory::{Account, Charge};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 
@@ -59,6 +60,10 @@ pub(crate) struct Flow {
 
     /// Counts the stream and its `buffer` towards the window of the source's connection.
     share: Share,
+    /// The memory of `buffer`, `replay` and the source.
+    charge: Charge,
+    /// The number of buffered bytes at which a source without flow control is no longer read.
+    ahead_max: u32,
     arrived: Arrived,
     replay: Option<Replay>,
     /// Bytes at the front of `buffer` whose credit was released in an earlier attempt.
@@ -146,8 +151,12 @@ impl Drop for Replay {
 
 impl Flow {
     /// Creates a flow. `ended` is whether the headers already ended both streams.
-    pub(crate) fn new(source: Source, sink: Sink, ended: bool) -> Self {
+    pub(crate) fn new(source: Source, mut sink: Sink, ended: bool, account: &Account) -> Self {
+        let charge = account.charge(0);
+        sink.charge(&charge);
         Self {
+            charge,
+            ahead_max: STREAM_WINDOW,
             batch: source.is_chunked().then(Batch::default),
             source,
             sink,
@@ -257,6 +266,28 @@ impl Flow {
     /// Frees the replay buffer, once the response has begun.
     pub(crate) fn drop_replay(&mut self) {
         self.replay = None;
+        self.count(0);
+    }
+
+    /// Holds as little as possible, because the sink is another process, which buffers and retries the body itself.
+    pub(super) fn stop_buffering(&mut self) {
+        self.drop_replay();
+        self.ahead_max = 1;
+    }
+
+    /// Frees all bytes, and ends the sink: with these trailers if it is a gRPC response that can still get them, otherwise by a reset.
+    pub(super) fn discard(&mut self, trailers: Option<HeaderMap>) {
+        self.pay_back(self.buffer.len());
+        self.buffer = Queue::default();
+        self.drop_replay();
+        let can_end = !self.done && matches!(self.early_end, EarlyEnd::Anywhere);
+        let has_ended = self.sink.discard()
+            || trailers
+                .filter(|_| can_end)
+                .is_some_and(|all| self.sink.finish(Some(all)).is_ok());
+        if !has_ended && !self.done {
+            self.sink.reset(Reason::ENHANCE_YOUR_CALM);
+        }
     }
 
     /// Replays the body into another sink. Returns false if the body has exceeded the replay buffer.
@@ -272,6 +303,7 @@ impl Flow {
         self.sent = 0;
         self.buffer = buffer;
         self.sink = sink;
+        self.sink.charge(&self.charge);
         self.done = ended;
         true
     }
@@ -329,7 +361,11 @@ impl Flow {
             let chunk = self.buffer.pop(usize::MAX);
             self.sent += chunk.len();
             self.pay_back(chunk.len());
-            if self.sink.send(&mut nobody, chunk, Next::More).is_err() {
+            if self
+                .sink
+                .send(&mut nobody, chunk, Next::More, &self.charge)
+                .is_err()
+            {
                 return false;
             }
         }
@@ -398,11 +434,23 @@ impl Flow {
         self.count(ahead);
     }
 
-    /// Updates the share. The source itself holds `ahead` bytes.
+    /// Updates the share and the charge. The source itself holds `ahead` bytes.
     fn count(&mut self, ahead: usize) {
         let is_held = !self.buffer.is_empty() && self.source.has_window();
         let held = self.buffer.len().saturating_sub(self.released) * usize::from(is_held);
         self.share.set(ahead + held, self.sent);
+        let kept = match (&self.source, &self.replay) {
+            // These are slices of a body that has its own charge.
+            (Source::Buffered(..), _) => 0,
+            (_, Some(replay)) => replay.cost,
+            (_, None) => self.buffer.len(),
+        };
+        let in_codec = if self.done {
+            0
+        } else {
+            self.source.codec_bytes()
+        };
+        self.charge.set(ahead + kept + in_codec);
     }
 
     fn advance(&mut self, gate: Option<&Gate>, cx: &mut Context<'_>) -> Poll<Result<(), Stop>> {
@@ -434,7 +482,7 @@ impl Flow {
                 break false;
             }
             let before = self.buffer.len();
-            if before >= STREAM_WINDOW as usize && !self.source.has_window() {
+            if before >= self.ahead_max as usize && !self.source.has_window() {
                 break true;
             }
             if self.take(cx)?.is_pending() {
@@ -491,7 +539,7 @@ impl Flow {
                 _ if is_last && self.source.is_end() => Next::End,
                 _ => Next::Unknown,
             };
-            if let Err(reason) = self.sink.send(cx, chunk, next) {
+            if let Err(reason) = self.sink.send(cx, chunk, next, &self.charge) {
                 return Poll::Ready(Err(Stop::Sink(reason)));
             }
             self.sent += len;

@@ -4,12 +4,16 @@ use bytes::Bytes;
 use h2::{Reason, SendStream};
 use http::HeaderMap;
 use pontoon_net::http2::FRAME_MAX;
+use pontoon_net::memory::{self, Charge};
 use pontoon_net::unwritten::Unwritten;
 use pontoon_tunnel::Credit;
 use std::task::{Context, Poll, ready};
 
 /// The number of body bytes that may be sent together with a request's headers. Enough for a typical unary message.
 const WITH_HEAD: usize = FRAME_MAX as usize;
+
+/// The memory that h2 needs for a queued frame, besides its bytes.
+const FRAME_COST: usize = 384;
 
 pub(crate) struct H2Sink {
     stream: SendStream<Bytes>,
@@ -91,14 +95,16 @@ impl H2Sink {
         cx: &mut Context<'_>,
         mut bytes: Bytes,
         next: Next,
+        charge: &Charge,
     ) -> Result<(), Option<Reason>> {
         if std::mem::take(&mut self.is_new)
             && let Some(credit) = &self.credit
         {
             bytes = credit.watch(bytes);
         }
-        if next == Next::Unknown {
-            bytes = self.unwritten.track(bytes);
+        if next == Next::Unknown || bytes.len() >= memory::STEP / 2 {
+            let charge = charge.another(bytes.len() + FRAME_COST);
+            bytes = self.unwritten.track_with(bytes, charge);
         }
         let sent = self.stream.send_data(bytes, next == Next::End);
         sent.map_err(|_| self.reset_reason(cx))
@@ -115,6 +121,10 @@ impl H2Sink {
     /// Returns when a reset would discard nothing.
     pub(super) async fn flush(&self) {
         self.unwritten.written().await;
+    }
+
+    pub(super) fn has_unwritten(&self) -> bool {
+        !self.unwritten.is_empty()
     }
 
     pub(super) fn reset(&mut self, reason: Reason) {
@@ -158,7 +168,8 @@ mod tests {
         let mut cx = Context::from_waker(Waker::noop());
         assert!(matches!(sink.poll_room(&mut cx, 4), Poll::Ready(Ok(4..))));
         let body = Bytes::from_static(b"body");
-        sink.send(&mut cx, body, Next::End).unwrap();
+        sink.send(&mut cx, body, Next::End, &Charge::default())
+            .unwrap();
         assert!(connection.poll_unpin(&mut cx).is_pending());
         let mut said = vec![0; 1024];
         let length = far.read(&mut said).await.unwrap();

@@ -46,6 +46,7 @@ impl Exchange {
         if let Some(sink) = sink.take_if(|_| !is_upgrade) {
             self.send_body(sink, bodyless)
                 .map_err(|_| Fault::Internal)?;
+            self.up.iter_mut().for_each(Flow::stop_buffering);
         }
         let mut pending = PendingResponse::over_h2(response);
         let (head, body) = match poll_fn(|cx| self.poll_head(cx, &mut pending)).await {
@@ -91,8 +92,10 @@ impl Exchange {
             return self.cancel(None);
         };
         self.body = None;
-        self.up = Some(Flow::new(from_client, to_active, false));
-        self.down = Some(Flow::new(from_active, to_client, false));
+        self.up
+            .insert(Flow::new(from_client, to_active, false, &self.account))
+            .stop_buffering();
+        self.down = Some(Flow::new(from_active, to_client, false, &self.account));
         self.forward(StatusCode::SWITCHING_PROTOCOLS).await
     }
 }

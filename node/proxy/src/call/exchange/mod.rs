@@ -33,6 +33,7 @@ pub(crate) mod upgrade;
 
 pub(super) use pontoon_health::End;
 
+use super::fault;
 use super::gates::Gate;
 use super::rewrite::grpc_web::GrpcWeb;
 use super::rewrite::{cors, headers};
@@ -54,8 +55,9 @@ use pontoon_llm::{Estimator, TokenReader};
 use pontoon_net::grpc::Messages;
 use pontoon_net::io::pipe;
 use pontoon_net::io::streams::{Share, Streams};
+use pontoon_net::memory::{Account, Charge};
 use pontoon_peer::relay::AttemptId;
-use pontoon_proto::fault::Fault;
+use pontoon_proto::fault::{Code, Fault};
 use pontoon_tunnel::{Credit, WorkerStream};
 use responder::Responder;
 use std::future::poll_fn;
@@ -97,6 +99,10 @@ pub(super) struct Exchange {
     pub(super) others: Option<joined::Others>,
     /// The request's share of its connection's window, until `up` takes it.
     pub(super) share: Share,
+    /// The memory of the call.
+    pub(super) account: Account,
+    /// That of `body`.
+    waiting: Charge,
     /// Set for a call in a session. While it is closed, the request is read but not forwarded.
     pub(super) gate: Option<Gate>,
     /// The client disconnected without resetting the stream.
@@ -125,8 +131,10 @@ enum ForwardOutcome {
 
 impl Exchange {
     /// Creates the exchange for an accepted request.
-    pub(super) fn new(body: Source, responder: Responder) -> Self {
+    pub(super) fn new(body: Source, responder: Responder, account: Account) -> Self {
         Self {
+            waiting: account.charge(0),
+            account,
             responder,
             body: Some(body),
             up: None,
@@ -234,11 +242,20 @@ impl Exchange {
     /// Reads ahead while the request waits. Ready if the client resets the stream or disconnects.
     pub(super) fn poll_waiting(&mut self, cx: &mut Context<'_>) -> Poll<Option<Reason>> {
         match (&mut self.body, &mut self.up) {
-            (Some(body), _) if self.share.is_counted() => self.share.set(body.read_ahead(cx), 0),
+            (Some(body), _) => {
+                let ahead = body.read_ahead(cx);
+                self.share.set(ahead, 0);
+                self.waiting.set(ahead + body.waiting_bytes());
+            }
             (None, Some(up)) => up.read_ahead(cx),
             _ => {}
         }
         self.responder.poll_reset(cx)
+    }
+
+    /// Stops counting the bytes that were read ahead, because their next reader does.
+    pub(super) fn end_wait(&mut self) {
+        self.waiting.set(0);
     }
 
     /// Gives the request a share of its connection's window, once its caller is authenticated.
@@ -405,7 +422,7 @@ impl Exchange {
             Some(web) => Sink::Web(Box::new(sink), web),
             None => sink,
         };
-        let mut down = Flow::new(body, sink, ends)
+        let mut down = Flow::new(body, sink, ends, &self.account)
             .expecting(len)
             .ending_early(early_end)
             .prefixed(read)
@@ -454,10 +471,13 @@ impl Exchange {
             Some(GrpcWeb { text: true }) => Source::Text(Box::new(body), BytesMut::new()),
             _ => body,
         };
+        self.end_wait();
         let share = std::mem::take(&mut self.share);
-        let up = self
-            .up
-            .insert(Flow::new(body, sink, bodyless).counted(share).keep());
+        let up = self.up.insert(
+            Flow::new(body, sink, bodyless, &self.account)
+                .counted(share)
+                .keep(),
+        );
         up.estimator = self
             .attempt
             .handling
@@ -632,6 +652,21 @@ impl Exchange {
             down.reset(Reason::CANCEL);
         }
         self.cancel(Some(Reason::CANCEL))
+    }
+
+    /// Aborts the call and frees its buffers. A gRPC response ends with this message if it can.
+    pub(super) fn evict(&mut self, message: &str) -> End {
+        self.is_aborted = true;
+        if let Some(down) = &mut self.down {
+            let mut trailers = HeaderMap::new();
+            fault::grpc_status(&mut trailers, Code::ResourceExhausted as u8, message);
+            down.discard(Some(trailers));
+        }
+        let end = self.cancel(Some(Reason::CANCEL));
+        if let Some(up) = &mut self.up {
+            up.discard(None);
+        }
+        end
     }
 
     /// Cancels the worker's stream, and ends the client's in a way that lets it retry if it returns. A request that has been sent,

@@ -4,8 +4,8 @@
 use bytes::{Bytes, BytesMut};
 use std::collections::VecDeque;
 
-/// Frames smaller than this are merged. It is the overhead that h2 charges per frame.
-const SMALL: usize = 256;
+/// Frames smaller than this are merged. Each would keep the codec's whole read buffer alive, which it shares with other streams.
+const SMALL: usize = 8 << 10;
 
 /// Bytes in the order of their arrival.
 #[derive(Default)]
@@ -35,7 +35,8 @@ impl Queue {
             self.tail.extend_from_slice(&frame);
         } else {
             if !self.tail.is_empty() {
-                self.chunks.push_back(self.tail.split().freeze());
+                self.chunks
+                    .push_back(std::mem::take(&mut self.tail).freeze());
             }
             self.chunks.push_back(frame);
         }
@@ -45,7 +46,7 @@ impl Queue {
     pub(super) fn pop(&mut self, max: usize) -> Bytes {
         if self.front.is_empty() {
             let next = self.chunks.pop_front();
-            self.front = next.unwrap_or_else(|| self.tail.split().freeze());
+            self.front = next.unwrap_or_else(|| std::mem::take(&mut self.tail).freeze());
         }
         let chunk = if max < self.front.len() {
             self.front.split_to(max)
@@ -73,7 +74,7 @@ mod tests {
 
     #[test]
     fn queue_preserves_order_for_any_chunk_size() {
-        let frames: Vec<Vec<u8>> = [1, 3, 255, 256, 1000, 2, 300, 10, 10, 4096]
+        let frames: Vec<Vec<u8>> = [1, 3, SMALL - 1, SMALL, 1000, 2, 3 * SMALL, 10, 10, SMALL]
             .into_iter()
             .enumerate()
             .map(|(n, len)| vec![n as u8; len])
@@ -99,6 +100,7 @@ mod tests {
         assert_eq!(queue.len, 200_000);
         assert!(queue.chunks.len() <= 1);
         assert_eq!(drain(&mut queue, 1 << 20).len(), 200_000);
+        assert!(!queue.tail.try_reclaim(1), "an empty queue keeps no memory");
     }
 
     #[test]

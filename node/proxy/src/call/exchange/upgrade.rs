@@ -218,9 +218,10 @@ impl Exchange {
             return self.cancel(None);
         };
         let (from_worker, to_worker) = super::body::raw(worker);
+        self.end_wait();
         let share = std::mem::take(&mut self.share);
-        self.up = Some(Flow::new(from_client, to_worker, false).counted(share));
-        self.down = Some(Flow::new(from_worker, to_client, false));
+        self.up = Some(Flow::new(from_client, to_worker, false, &self.account).counted(share));
+        self.down = Some(Flow::new(from_worker, to_client, false, &self.account));
         self.forward(StatusCode::SWITCHING_PROTOCOLS).await
     }
 }

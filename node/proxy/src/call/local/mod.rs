@@ -16,6 +16,7 @@ use bytes::Bytes;
 use http::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HOST, HeaderValue, ORIGIN};
 use http::{HeaderMap, Method, Response, StatusCode, Version, request};
 use pontoon_net::drain::{Draining, Stage};
+use pontoon_net::memory::Charge;
 use pontoon_proto::fault::{Code, Fault};
 use pontoon_proto::head::FUNCTION_ID;
 use pontoon_proto::protocols::Protocols;
@@ -26,6 +27,7 @@ use super::rewrite::{cors, headers};
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
+use tokio_util::sync::CancellationToken;
 
 /// The default gRPC health check path of AWS's Application Load Balancer, which treats status 12 (`UNIMPLEMENTED`) as
 /// healthy.
@@ -127,6 +129,7 @@ pub(super) fn watches_health(request: &request::Parts) -> bool {
 pub(super) async fn watch_health(
     exchange: &mut Exchange,
     draining: &mut Draining,
+    leaving: &CancellationToken,
     is_unhealthy: impl Fn() -> bool,
 ) {
     let mut head = Response::new(());
@@ -138,7 +141,8 @@ pub(super) async fn watch_health(
     };
     let mut say = async |message: &'static [u8]| {
         let message = Bytes::from_static(message);
-        poll_fn(|cx| Poll::Ready(sink.send(cx, message.clone(), Next::More))).await
+        poll_fn(|cx| Poll::Ready(sink.send(cx, message.clone(), Next::More, &Charge::default())))
+            .await
     };
     if draining.stage() == Stage::Serving && !is_unhealthy() {
         let _or_gone = say(SERVING).await;
@@ -150,6 +154,7 @@ pub(super) async fn watch_health(
         tokio::select! {
             () = becomes_unhealthy => {}
             () = draining.reached(Stage::Leaving) => {}
+            () = leaving.cancelled() => {}
             () = exchange.client_leaves() => return,
         }
     }

@@ -9,8 +9,6 @@ use crate::listen::{self, Listener};
 use crate::proxies::Proxies;
 use crate::telemetry::counters::Counters;
 use bytes::Bytes;
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use http::{HeaderMap, Request, Response};
