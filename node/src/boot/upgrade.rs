@@ -80,6 +80,7 @@ impl Upgrade {
         pb::Upgrade {
             wait_s: (self.since + WAIT).saturating_sub(clock::unix_seconds()),
             has_founded: self.has_founded,
+            format: self.format.into(),
         }
     }
 

@@ -927,6 +927,9 @@ pub struct Upgrade {
     /// It has founded the cluster with this release, so there is nothing to roll back to.
     #[prost(bool, tag = "2")]
     pub has_founded: bool,
+    /// The newest format of this release.
+    #[prost(uint32, tag = "3")]
+    pub format: u32,
 }
 /// A node's DNS server.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -3,6 +3,7 @@
 use super::Facts;
 use pontoon_findings::Kind;
 use pontoon_proto::admin as pb;
+use pontoon_proto::format::FORMAT;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer::Upgrade;
 use pontoon_raft::catalog::Catalog;
@@ -36,14 +37,18 @@ impl UpgradeWait {
 }
 
 fn decide(members: &[(&str, Option<Upgrade>)]) -> Option<UpgradeWait> {
-    let reports = || members.iter().filter_map(|(_, report)| report.as_ref());
+    // The catalog may show a node's new release before its next report arrives. The last one is about another upgrade.
+    let current = |report: &Option<Upgrade>| report.filter(|report| report.format >= FORMAT.into());
+    let reports = || members.iter().filter_map(|(_, report)| current(report));
     if reports().any(|report| report.has_founded) {
         return None;
     }
     if let Some(seconds @ 1..) = reports().map(|report| report.wait_s).max() {
         return Some(UpgradeWait::Seconds(seconds));
     }
-    let (silent, _) = members.iter().find(|(_, report)| report.is_none())?;
+    let (silent, _) = members
+        .iter()
+        .find(|(_, report)| current(report).is_none())?;
     Some(UpgradeWait::Node((*silent).to_owned()))
 }
 
@@ -97,12 +102,20 @@ mod tests {
             Some(Upgrade {
                 wait_s,
                 has_founded: false,
+                format: FORMAT.into(),
             })
         };
         let founder = Some(Upgrade {
             wait_s: 9,
             has_founded: true,
+            format: FORMAT.into(),
         });
+        let last_release = |report: Option<Upgrade>| {
+            report.map(|report| Upgrade {
+                format: 0,
+                ..report
+            })
+        };
         for (a, b, expected) in [
             (upgraded(0), upgraded(0), None),
             (upgraded(5), upgraded(9), Some(UpgradeWait::Seconds(9))),
@@ -110,6 +123,16 @@ mod tests {
             (upgraded(0), None, Some(UpgradeWait::Node("b".to_owned()))),
             (founder, upgraded(9), None),
             (founder, None, None),
+            (
+                last_release(founder),
+                upgraded(9),
+                Some(UpgradeWait::Seconds(9)),
+            ),
+            (
+                upgraded(0),
+                last_release(upgraded(0)),
+                Some(UpgradeWait::Node("b".to_owned())),
+            ),
         ] {
             assert_eq!(decide(&[("a", a), ("b", b)]), expected, "{a:?}, {b:?}");
         }
