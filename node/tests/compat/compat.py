@@ -20,6 +20,9 @@ from upgraded_cluster import Cluster
 
 LOG_LINES = 60
 
+# The format of 0.8.0.
+LAST_LENIENT_FORMAT = 12
+
 
 class Binaries(NamedTuple):
     released: dict[Release, Path]
@@ -54,9 +57,11 @@ def backup(release: Release, binaries: Binaries, home: Path) -> str:
 
 
 def through_last(release: Release, binaries: Binaries, home: Path) -> str:
+    # 0.8.0 serves beside any older release, and each later one only beside its predecessor.
+    steps = [step for step in RELEASES if step.format > release.format and step.format >= LAST_LENIENT_FORMAT]
     with Cluster(home, binaries.released[release]) as cluster:
         features = upgrades.fill(cluster, release, [*FEATURES, Usage])
-        upgrades.check_through_last(cluster, features, binaries.released[LAST], binaries.new)
+        upgrades.check_through_last(cluster, features, {step: binaries.released[step] for step in steps}, binaries.new)
     return f"{len(features)} features survived rolling upgrades through {LAST.version}, and no replica differed"
 
 

@@ -355,7 +355,10 @@ class SafeDefaults(Feature):
         self.function = cluster.publish("private", "--slots", "4")
         self.ada, self.bob = (cluster.admin("key", "create", "--kind", "client", "--tenant", tenant, "--subject", name)["secret"] for name in ("ada", "bob"))
         self.total, self.session = cluster.add(0, 1, key=self.ada, function=self.function)
-        self.colleague = cluster.admin("key", "create", "--kind", "client", "--tenant", "lab")["secret"]
+        cluster.admin("tenant", "create", "colleagues")
+        llm = cluster.admin("function", "create", "shared-llm", "--tenant", "colleagues")["id"]
+        cluster.admin("version", "create", "--function", llm, "--api", "openai")
+        self.colleague = cluster.admin("key", "create", "--kind", "client", "--tenant", "colleagues")["secret"]
         cluster.admin("tenant", "limit", "acme", "--user-tokens", "50000/day")
 
     def after_node(self, region: int) -> None:
@@ -366,7 +369,7 @@ class SafeDefaults(Feature):
             raise AssertionError(f"another user has entered a private session: {entered}")
 
     def after_restart(self) -> None:
-        self.cluster.request(0, "POST", "/api/pull", self.colleague, {"model": "org/model:8b"}, error=403)
+        self.cluster.request(0, "POST", "/api/pull", self.colleague, {"model": "shared-llm"}, error=403)
         for binary in self.cluster.command_lines:
             limits = self.cluster.admin("tenant", "limit", "acme", binary=binary)["user_limits"]
             assert [limit["tokens_per_day"] for limit in limits] == [50_000], f"the limit for users became {limits}"

@@ -81,4 +81,7 @@ def check(cluster: Cluster, features: list[Feature], last: Path, new: Path) -> N
     for feature in features:
         feature.after_node(EARLY)
     cluster.admin("tenant", "create", "in-time", region=EARLY)
+    # Only the node of the last release accepts the old sidecars.
+    cluster.kill_sidecars()
+    cluster.start_sidecars()
     assert_agreement(cluster)

@@ -9,6 +9,9 @@ from released_features import Feature, Sessions, assert_kept
 from replicas import assert_agreement, assert_same_hashes
 from upgraded_cluster import REGIONS, Cluster, wait_until
 
+# Earlier formats are raised without `cluster finish-upgrade`.
+FINISHED_BY_COMMAND_FORMAT = 13
+
 
 def fill(cluster: Cluster, release: Release, kinds: Iterable[type[Feature]]) -> list[Feature]:
     """Starts a cluster of the release, and creates those features that it has."""
@@ -145,22 +148,25 @@ def skip_drain_notice(config: Path) -> None:
         config.write_text(text.replace("[limits]\n", "[limits]\ndrain_notice_ms = 0\n"))
 
 
-def check_through_last(cluster: Cluster, features: list[Feature], last: Path, new: Path) -> None:
-    """An older cluster rolls to the last release, with its sidecars, and from there to this build."""
-    cluster.install(last)
-    for region in REGIONS:
-        skip_drain_notice(cluster.config(region))
-        cluster.restart_node(region)
-        for feature in features:
-            feature.after_node(region)
-    cluster.command_lines = [last]
-    wait_until("the last release's upgrade is finished", lambda: cluster.try_admin("cluster", "finish-upgrade").returncode == 0)
-    cluster.wait_for_format(LAST.format)
-    cluster.kill_sidecars()
-    cluster.start_sidecars()
-    assert_same_hashes(cluster)
-
-    sessions = Sessions(cluster)
-    sessions.create()
-    roll_from_last(cluster, [sessions], new)
+def check_through_last(cluster: Cluster, features: list[Feature], steps: dict[Release, Path], new: Path) -> None:
+    """An older cluster rolls through the releases of `steps`, which end with the last one, and from there to this build."""
+    in_use = features
+    for release, binary in steps.items():
+        cluster.install(binary)
+        for region in REGIONS:
+            skip_drain_notice(cluster.config(region))
+            cluster.restart_node(region)
+            for feature in in_use:
+                feature.after_node(region)
+        cluster.command_lines = [binary]
+        if release.format >= FINISHED_BY_COMMAND_FORMAT:
+            wait_until("the release's upgrade is finished", lambda: cluster.try_admin("cluster", "finish-upgrade").returncode == 0)
+        cluster.wait_for_format(release.format)
+        cluster.kill_sidecars()
+        cluster.start_sidecars()
+        assert_same_hashes(cluster)
+        # The old sidecars have taken their sessions with them.
+        in_use = [Sessions(cluster)]
+        in_use[0].create()
+    roll_from_last(cluster, in_use, new)
     check_stored(cluster, features)
