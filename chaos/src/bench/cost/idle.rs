@@ -188,7 +188,7 @@ async fn fill_tenant(mut admin: Admin, number: u32) -> Result<(), Error> {
                 .await?
                 .into_inner()
                 .id,
-            ..Default::default()..Default::default()
+            ..Default::default()
         };
         admin.create_version(timed(version)).await?;
     }
