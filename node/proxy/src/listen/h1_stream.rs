@@ -98,7 +98,7 @@ const READ_MIN: usize = 16 << 10;
 pub(super) const READ_MAX: usize = 128 << 10;
 
 /// Between those limits, a read has at most this fraction of the request's earlier bytes.
-const READ_PART: usize = 8;
+const READ_PART: usize = 3;
 
 /// Maximum number of bytes to read ahead of the codec.
 const AHEAD: usize = 1024;

@@ -204,6 +204,12 @@ async fn fill<J: SessionService>(
         if within_limits.is_err() {
             buffer.bytes.reserve_exact(frame.len());
         }
+        // Growing in steps would copy the bytes each time.
+        if buffer.bytes.is_empty() {
+            buffer
+                .bytes
+                .reserve_exact(declared.unwrap_or(0).min(UNRESERVED_MAX));
+        }
         buffer.bytes.extend_from_slice(&frame);
         within_limits?;
         // Without a share, its credit would be missing from the connection's window.
