@@ -63,6 +63,19 @@ impl ReplyFormat<'_> {
     }
 }
 
+/// Renders an error for a request that has no session and no function yet.
+pub(super) fn render_early(
+    fault: Fault,
+    request: &request::Parts,
+    detail: Option<&str>,
+) -> Response<Bytes> {
+    let format = ReplyFormat {
+        detail,
+        ..ReplyFormat::of(request)
+    };
+    render(fault, &format, Extras::default())
+}
+
 /// Renders an error. If the body is empty, the headers end the response.
 pub(crate) fn render(fault: Fault, format: &ReplyFormat<'_>, extras: Extras) -> Response<Bytes> {
     let row = fault.row();

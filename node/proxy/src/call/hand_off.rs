@@ -3,7 +3,7 @@
 use super::connection::Connection;
 use super::context::Context;
 use super::exchange::Exchange;
-use super::fault::{self, Extras, ReplyFormat};
+use super::fault;
 use super::forwarded_head::{self, Arrival};
 use super::in_flight::{Claim, EndedBy};
 use super::memory;
@@ -51,21 +51,12 @@ pub(super) async fn run<J: SessionService>(
     let ended = registration.unless_ended(pin!(forward)).await;
     match ended {
         Ok(Ok(has_left)) => return has_left,
-        Ok(Err(fault)) => {
-            exchange.answer(
-                fault::render(fault, &ReplyFormat::of(parts), Extras::default()),
-                None,
-            );
-        }
+        Ok(Err(fault)) => exchange.answer(fault::render_early(fault, parts, None), None),
         Err(EndedBy::Memory) => {
             exchange.evict(memory::ABORTED);
             if !exchange.is_answered() {
-                let mut format = ReplyFormat::of(parts);
-                format.detail = Some(memory::ABORTED);
-                exchange.answer(
-                    fault::render(Fault::WorkerLost, &format, Extras::default()),
-                    None,
-                );
+                let error = fault::render_early(Fault::WorkerLost, parts, Some(memory::ABORTED));
+                exchange.answer(error, None);
             }
         }
         Err(_silent) => drop(exchange.interrupt()),

@@ -194,11 +194,7 @@ pub(crate) fn serve<J: SessionService>(
                 ))
                 .await;
             } else {
-                let format = fault::ReplyFormat::of(&parts);
-                exchange.answer(
-                    fault::render(Fault::RateExceeded, &format, fault::Extras::default()),
-                    None,
-                );
+                exchange.answer(fault::render_early(Fault::RateExceeded, &parts, None), None);
             }
             Some(Ending::Here)
         } else if !is_probe

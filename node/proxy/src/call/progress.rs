@@ -1,8 +1,8 @@
 //! Records what the steps of a call have established, and responds with that if the call ends early. No step reads it.
 
 use super::authenticate::{link, resource};
-use super::exchange::Exchange;
 use super::exchange::responder::Responder;
+use super::exchange::{End, Exchange};
 use super::fault::{self, ErrorBody, Extras, ReplyFormat};
 use super::local::probe;
 use super::rewrite::set_cookies::CookieUpdate;
@@ -103,17 +103,9 @@ impl<'a> Progress<'a> {
         call: &Call<'_, J>,
         exchange: &mut Exchange,
     ) -> Ending {
-        self.log.reason = Some("an operator has ended the call");
         let end = exchange.abort();
-        if exchange.is_answered() {
-            return Ending::Forwarded(end);
-        }
-        let fault = if exchange.attempts > 0 {
-            Fault::WorkerLost
-        } else {
-            Fault::NoWorkerInTime
-        };
-        self.reject(call, exchange, fault.into())
+        let reason = Reason::Logged("an operator has ended the call");
+        self.aborted(call, exchange, end, Fault::NoWorkerInTime, reason)
     }
 
     /// Ends a call to free its memory.
@@ -122,21 +114,35 @@ impl<'a> Progress<'a> {
         call: &Call<'_, J>,
         exchange: &mut Exchange,
     ) -> Ending {
-        self.log.reason = Some(memory::ABORTED);
         let end = exchange.evict(memory::ABORTED);
+        self.aborted(
+            call,
+            exchange,
+            end,
+            Fault::RateExceeded,
+            Reason::Public(memory::ABORTED),
+        )
+    }
+
+    /// Responds to an aborted call, unless its response has begun. `unsent` is the error if no worker has seen it.
+    fn aborted<J: SessionService>(
+        &mut self,
+        call: &Call<'_, J>,
+        exchange: &mut Exchange,
+        end: End,
+        unsent: Fault,
+        reason: Reason,
+    ) -> Ending {
+        self.log.reason = reason.logged();
         if exchange.is_answered() {
             return Ending::Forwarded(end);
         }
         let fault = if exchange.attempts > 0 {
             Fault::WorkerLost
         } else {
-            Fault::RateExceeded
+            unsent
         };
-        self.reject(
-            call,
-            exchange,
-            CallError::because(fault, Reason::Public(memory::ABORTED)),
-        )
+        self.reject(call, exchange, CallError::because(fault, reason))
     }
 
     /// Ends a call of a silent client, as if its connection had closed.

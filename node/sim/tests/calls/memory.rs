@@ -1,5 +1,6 @@
 //! Tests the memory budget of calls (C-MEM) under random mixes of users, sizes and stalls.
 
+use crate::calls::public_routes;
 use crate::calls::support::{Fixture, ONE_NODE};
 use futures::future::join_all;
 use pontoon_sim::{Cluster, ECHO, Function, Response, Sim, millis, run, secs, simulate};
@@ -156,21 +157,10 @@ fn c_mem_4_calls_without_a_credential_get_at_most_a_quarter() {
         let bot = fixture
             .create("bot", &["--stateless", "--wait", "10m"])
             .await;
-        let create = [
-            "key",
-            "create",
-            "--public",
-            "--subject",
-            "anyone",
-            "--tenant",
-            &bot.tenant,
-            "--function",
-            &bot.function,
-            "--allow",
-            "POST /voice",
-        ];
-        fixture.admin(&create).await;
-        let url = format!("https://{}.fn.test/voice", bot.function);
+        fixture
+            .admin(&public_routes::create(&bot, &["--allow", "POST /voice"]))
+            .await;
+        let url = public_routes::url(&bot, "/voice");
         let body = bytes::Bytes::from(vec![0; 1 << 20]);
         let mut replies = Vec::new();
         for _ in 0..8 {

@@ -14,11 +14,11 @@ async fn start(sim: &Sim, members: &[(&str, &str)]) -> Fixture {
     Fixture::start_configured(cluster).await
 }
 
-fn url(function: &Function, target: &str) -> String {
+pub fn url(function: &Function, target: &str) -> String {
     format!("https://{}.fn.test{target}", function.function)
 }
 
-fn create<'a>(function: &'a Function, more: &[&'a str]) -> Vec<&'a str> {
+pub fn create<'a>(function: &'a Function, more: &[&'a str]) -> Vec<&'a str> {
     let own = [
         "key",
         "create",
