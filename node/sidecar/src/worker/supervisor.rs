@@ -8,7 +8,8 @@ use super::CANARY_VARIABLE;
 use pontoon_net::{clock, platform};
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, Signal, WaitOptions, getppid, kill_process, kill_process_group, wait, waitpid,
+    Pid, Signal, WaitOptions, getppid, kill_process, kill_process_group, test_kill_process_group,
+    wait, waitpid,
 };
 use std::ffi::OsString;
 use std::io;
@@ -19,7 +20,7 @@ use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, sleep_until, timeout};
 
-/// How long a worker may take to exit after SIGTERM.
+/// How long the processes of a worker's group may take to exit after SIGTERM.
 const GRACE: Duration = Duration::from_secs(10);
 
 /// How long killed processes may take to exit. Freeing a GPU's memory takes seconds.
@@ -38,6 +39,8 @@ const SIGNAL_LAG: Duration = Duration::from_millis(100);
 
 /// Makes a supervisor kill its worker and exit. Not SIGHUP, which operators send to every `pontoon` process to reload certificates.
 const ABORT: Signal = Signal::USR2;
+
+const GROUP_POLL: Duration = Duration::from_millis(20);
 
 const KILL_POLL: Duration = Duration::from_millis(2);
 
@@ -116,11 +119,18 @@ pub async fn supervise(parent: u32, command: &[OsString]) -> io::Result<u8> {
             is_job_ending =
                 has_children() && clock::within(SIGNAL_LAG, terminated.recv()).await.is_some();
         }
-        if let Some(code) = exit_code.filter(|_| !is_job_ending || !has_children()) {
+        // SIGTERM ends a start script immediately, too, but its server has the same time to exit as any worker.
+        let is_stopping =
+            exit_code.is_some() && deadline.is_some() && test_kill_process_group(worker).is_ok();
+        if let Some(code) =
+            exit_code.filter(|_| !is_stopping && (!is_job_ending || !has_children()))
+        {
             break code;
         }
         tokio::select! {
             _ = exits.recv() => {}
+            // Not all members of the group are children of this process.
+            () = sleep(GROUP_POLL), if is_stopping => {}
             _ = stop.recv(), if deadline.is_none() => {
                 deadline = Some(clock::now() + GRACE);
                 let _or_gone = kill_process_group(worker, Signal::TERM);

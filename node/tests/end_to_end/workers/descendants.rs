@@ -153,3 +153,17 @@ fn k_end_2_worker_of_the_same_user_cannot_read_the_sidecars_environment_or_memor
     let sidecar = start(&mut command, script);
     assert_eq!(printed(&sidecar, "found "), [0, 0, 1, sidecar.pid()]);
 }
+
+#[test]
+fn k_end_4_server_behind_a_start_script_has_time_to_exit() {
+    let server =
+        "trap 'sleep 0.5; echo saved; exit' TERM; echo ready 1; while :; do sleep 0.1; done";
+    let sidecar = start(
+        &mut Command::new(binary()),
+        &format!("sh -c \"{server}\"; :"),
+    );
+    printed(&sidecar, "ready ");
+    send(sidecar.pid(), Signal::TERM);
+    wait::until(TIMEOUT, "the sidecar exits", || sidecar.ended());
+    assert!(sidecar.output().contains("saved\n"), "{}", sidecar.output());
+}
