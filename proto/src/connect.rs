@@ -34,8 +34,10 @@ pub const TEXT_MAX: usize = 256;
 /// A worker's protocol, as its sidecar has detected it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WorkerProtocol {
-    /// It responded to an HTTP/2 preface.
+    /// It responded to an HTTP/2 preface, and is not known to support HTTP/1.1.
     Http2,
+    /// Its port supports both versions, and may serve different routes over each.
+    Both,
     /// It supports only HTTP/1.1.
     Http1,
     /// It serves gRPC on a port of its own, and everything else over HTTP/1.1 (`--grpc-worker`).
@@ -47,6 +49,7 @@ impl WorkerProtocol {
     pub fn label(self) -> &'static str {
         match self {
             WorkerProtocol::Http2 => "h2",
+            WorkerProtocol::Both => "http/1.1+h2",
             WorkerProtocol::Http1 => "http/1.1",
             WorkerProtocol::Http1AndGrpc => "http/1.1+grpc",
         }
@@ -56,6 +59,7 @@ impl WorkerProtocol {
     pub fn parse(text: &str) -> Option<Self> {
         [
             WorkerProtocol::Http2,
+            WorkerProtocol::Both,
             WorkerProtocol::Http1,
             WorkerProtocol::Http1AndGrpc,
         ]

@@ -137,6 +137,8 @@ pub enum Fault {
     },
     /// C-ERR-26.
     MalformedUser,
+    /// C-ERR-27.
+    MalformedPollSeconds,
 }
 
 /// Maximum `retry-after`, in seconds. Limits change, so a client should retry after an hour at the latest.
@@ -168,7 +170,7 @@ pub struct Row {
 
 impl Fault {
     /// Every kind of error, for tables and metrics; [`Fault::place`] gives an error's index.
-    pub const ALL: [Fault; 26] = [
+    pub const ALL: [Fault; 27] = [
         Fault::NoCredential,
         Fault::InvalidCredential,
         Fault::NotAuthorized,
@@ -195,6 +197,7 @@ impl Fault {
         Fault::MalformedSessionName,
         Fault::NoTokensLeft { retry_after: 1 },
         Fault::MalformedUser,
+        Fault::MalformedPollSeconds,
     ];
 
     /// The index of this error in [`Fault::ALL`].
@@ -272,6 +275,12 @@ impl Fault {
                 Code::ResourceExhausted,
                 Client,
                 "insufficient_quota",
+            ),
+            Fault::MalformedPollSeconds => (
+                "malformed nvcf-poll-seconds: send one whole number of seconds",
+                Code::InvalidArgument,
+                Client,
+                "malformed_poll_seconds",
             ),
             Fault::MalformedUser => (
                 "malformed user",

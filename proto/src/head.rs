@@ -37,6 +37,8 @@ pub struct Head<'a> {
     pub absorb: bool,
     /// The requested reconnect window, not yet capped.
     pub window: Option<Duration>,
+    /// The requested wait for a worker in seconds, at most [`POLL_SECONDS_MAX`], and 0 without the header; or C-ERR-27.
+    pub poll_seconds: Result<u16, Fault>,
     /// gRPC's timeout, counted from the arrival of the headers.
     pub timeout: Option<Duration>,
     /// The format of error responses.
@@ -150,6 +152,15 @@ impl<'a> Head<'a> {
             chooses_worker: lines.worker.is_some(),
             absorb,
             window,
+            poll_seconds: match lines.poll_seconds {
+                Some(_) => poll_seconds(
+                    headers
+                        .get_all(POLL_SECONDS)
+                        .iter()
+                        .map(|one| one.as_bytes()),
+                ),
+                None => poll_seconds(protocols.all(POLL_SECONDS).map(str::as_bytes)),
+            },
             timeout,
             dialect: Dialect::of(headers),
             ignored,
@@ -220,6 +231,7 @@ struct Lines<'a> {
     session: Option<&'a [u8]>,
     absorb: Option<&'a [u8]>,
     window: Option<&'a [u8]>,
+    poll_seconds: Option<&'a [u8]>,
     timeout: Option<&'a [u8]>,
     session_name: Option<&'a [u8]>,
     worker: Option<&'a [u8]>,
@@ -238,6 +250,7 @@ impl<'a> Lines<'a> {
                 REQUEST_ID => &mut lines.session,
                 ABSORB => &mut lines.absorb,
                 WINDOW => &mut lines.window,
+                POLL_SECONDS => &mut lines.poll_seconds,
                 TIMEOUT => &mut lines.timeout,
                 SESSION_NAME => &mut lines.session_name,
                 WORKER => &mut lines.worker,
@@ -281,6 +294,22 @@ fn whole_seconds(text: &[u8]) -> Option<Duration> {
     }
     let seconds = parse(text).unwrap_or(u64::MAX);
     Some(Duration::from_secs(seconds))
+}
+
+/// The longest wait that a client can request, in seconds.
+pub const POLL_SECONDS_MAX: u16 = 300;
+
+/// Reads all values of [`POLL_SECONDS`]. Those that are not empty must be the same whole number.
+fn poll_seconds<'a>(values: impl Iterator<Item = &'a [u8]>) -> Result<u16, Fault> {
+    let mut requested = None;
+    for value in values.map(<[u8]>::trim_ascii).filter(|one| !one.is_empty()) {
+        let seconds = whole_seconds(value).ok_or(Fault::MalformedPollSeconds)?;
+        if *requested.get_or_insert(seconds) != seconds {
+            return Err(Fault::MalformedPollSeconds);
+        }
+    }
+    let seconds = requested.unwrap_or_default().as_secs();
+    Ok(seconds.min(POLL_SECONDS_MAX.into()) as u16)
 }
 
 /// gRPC's timeout: 1 to 8 digits and a unit (gRPC over HTTP/2, "Requests").

@@ -21,6 +21,8 @@ pub const SESSION_SHARED: &str = "x-pontoon-session-shared";
 pub const SESSION_OPTIONAL: &str = "x-pontoon-session-optional";
 /// The header that requests a reconnect window.
 pub const WINDOW: &str = "x-nvcf-reconnect-window-secs";
+/// The header that extends a call's wait for a worker.
+pub const POLL_SECONDS: &str = "nvcf-poll-seconds";
 /// The header that routes stateless calls with the same value to the same worker.
 pub const AFFINITY: &str = "x-pontoon-affinity";
 /// The header that chooses the worker of a stateless call.

@@ -1,7 +1,9 @@
 //! Parses and filters `Sec-WebSocket-Protocol`, in which browsers send the values that other clients send as headers
 //! (C-WSP).
 
-use crate::names::{ABSORB, FUNCTION_ID, REQUEST_ID, SESSION_NAME, VERSION_ID, WINDOW};
+use crate::names::{
+    ABSORB, FUNCTION_ID, POLL_SECONDS, REQUEST_ID, SESSION_NAME, VERSION_ID, WINDOW,
+};
 use http::header::{HeaderMap, SEC_WEBSOCKET_PROTOCOL};
 
 /// The key of the item that carries a credential.
@@ -35,7 +37,12 @@ impl<'a> Protocols<'a> {
     /// The value of the first item with this key, verbatim. Keys are compared in any case; items
     /// without a dot have none.
     pub fn get(&self, key: &str) -> Option<&'a str> {
-        self.items.iter().find_map(|item| {
+        self.all(key).next()
+    }
+
+    /// The values of all items with this key.
+    pub fn all(&self, key: &str) -> impl Iterator<Item = &'a str> {
+        self.items.iter().filter_map(move |item| {
             let (name, value) = item.split_once('.')?;
             name.eq_ignore_ascii_case(key).then_some(value)
         })
@@ -120,6 +127,7 @@ fn is_ours(item: &str) -> bool {
                 SESSION_NAME,
                 ABSORB,
                 WINDOW,
+                POLL_SECONDS,
             ]
             .iter()
             .any(|name| key.eq_ignore_ascii_case(name))

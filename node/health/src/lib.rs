@@ -31,5 +31,6 @@ pub use usage::{
 pub use workers::{
     Departure, Facts as FleetFacts, Fleet, Health, HealthCell, HealthState, HealthStates, Losses,
     Machine, Model, ModelHashes, OutputFilter, Problem, Recovery, RejectedFor, RejectedSidecars,
-    Reports, Trouble, VersionHealth, Watch, Watched, WorkerHealth, is_grpc_probe,
+    Reports, Restart, Supervision, Trouble, VersionHealth, Watch, Watched, WorkerHealth,
+    is_grpc_probe,
 };

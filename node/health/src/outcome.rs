@@ -217,6 +217,13 @@ impl Outcome {
     }
 }
 
+impl CallFailure {
+    /// Whether a server that is only full may respond this way: 429, 503 or `RESOURCE_EXHAUSTED`.
+    pub(crate) fn may_be_overload(self) -> bool {
+        matches!(self, Self::Status(429 | 503) | Self::Grpc(8))
+    }
+}
+
 impl fmt::Display for CallFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -385,7 +385,11 @@ impl Check<'_> {
 
     /// Reports the protocol only if the worker has shown it. A silent server passes the default health check.
     fn protocol(&self, worker: &Detected, status: &io::Result<StatusCode>) {
-        let protocol = match (&self.settings.grpc_worker, worker.protocol(), status) {
+        let protocol = match (
+            &self.settings.grpc_worker,
+            worker.support.borrow().versions(),
+            status,
+        ) {
             (None, WorkerProtocol::Http1, Err(error)) => {
                 let seen = format!(
                     "accepts connections, but has sent no HTTP response: {}",
@@ -396,6 +400,7 @@ impl Check<'_> {
             }
             (Some(_), ..) | (_, WorkerProtocol::Http1AndGrpc, _) => "HTTP/1.1 and gRPC",
             (None, WorkerProtocol::Http2, _) => "HTTP/2",
+            (None, WorkerProtocol::Both, _) => "HTTP/1.1 and HTTP/2",
             (None, WorkerProtocol::Http1, Ok(_)) => "HTTP/1.1",
         };
         self.report("ok", "health", format!("healthy, and supports {protocol}"));
@@ -573,7 +578,7 @@ impl Check<'_> {
 }
 
 async fn get_status(worker: &Detected, path: &str) -> io::Result<StatusCode> {
-    http::get_any(&worker.target, worker.protocol(), path, STEP_TIMEOUT).await
+    http::get_any(&worker.target, worker.plain_protocol(), path, STEP_TIMEOUT).await
 }
 
 /// Runs the transfer of [`PROBE_TRANSFER`]. Returns its durations, or the direction that failed.

@@ -16,8 +16,8 @@ use crate::credentials::ServerKey;
 use futures::future::join_all;
 use std::sync::OnceLock;
 
+use super::control::doubts::Doubts;
 use super::control::quorum::Quorums;
-use super::control::stalls::Stalls;
 use super::control::status::Drains;
 use super::control::status::WorkerStatus;
 use super::options::Settings;
@@ -30,6 +30,7 @@ use super::tunnel::slots::{Decision, Fence, Slots};
 use super::worker::detected::Detected;
 use super::worker::identity::Identity;
 use super::worker::model_reads;
+use super::worker::websockets::WebSockets;
 use crate::timeouts;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -89,6 +90,7 @@ pub(super) struct WorkerIncarnation {
     /// The state of stateless calls.
     pub(super) callers: Callers,
     pub(super) links: Links,
+    pub(super) websockets: WebSockets,
     /// Whether its version has `--models`; set by the first welcome.
     pub(super) lists_models: OnceLock<bool>,
     pub(super) model_reads: model_reads::Reads,
@@ -105,7 +107,7 @@ pub(super) struct WorkerIncarnation {
     routes: Mutex<Routes>,
     quorums: Mutex<Quorums>,
     contact: Mutex<Contact>,
-    stalls: Mutex<Stalls>,
+    doubts: Mutex<Doubts>,
     state: Mutex<State>,
 }
 
@@ -199,7 +201,7 @@ impl WorkerIncarnation {
             model_reads: model_reads::Reads::default(),
             needs_localhost: OnceCell::new(),
             contact: Mutex::default(),
-            stalls: Mutex::default(),
+            doubts: Mutex::default(),
             server_key: settings.worker.server_key.as_ref().map(ServerKey::current),
             settings,
             counters,
@@ -214,6 +216,7 @@ impl WorkerIncarnation {
             in_use: InUse::default(),
             callers: Callers::default(),
             links: Links::default(),
+            websockets: WebSockets::default(),
             attributed: Notify::new(),
             started: clock::now(),
             drain_deadline: OnceLock::new(),
@@ -248,9 +251,9 @@ impl WorkerIncarnation {
         self.contact.lock()
     }
 
-    /// The stalls that nodes report.
-    pub(super) fn stalls(&self) -> MutexGuard<'_, Stalls> {
-        self.stalls.lock()
+    /// The evidence that the worker hangs or fails.
+    pub(super) fn doubts(&self) -> MutexGuard<'_, Doubts> {
+        self.doubts.lock()
     }
 
     /// How long the worker keeps its streams while it is unreachable, as the nodes last reported it.
@@ -364,6 +367,12 @@ impl WorkerIncarnation {
         let calls = self.callers.granted();
         let state = self.lock();
         state.slots.len() + state.ending.len() + calls
+    }
+
+    /// Whether the worker has a session, or a stateless call in flight.
+    pub(super) fn has_work(&self) -> bool {
+        let calls = self.callers.lock().credits.active();
+        calls > 0 || self.lock().slots.len() > 0
     }
 
     /// Checks that `open` is addressed to this worker incarnation, and returns its request id.

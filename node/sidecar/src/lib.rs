@@ -386,7 +386,7 @@ enum IncarnationEnd {
     Stopped,
     /// The worker has died or must be restarted; a new worker incarnation may begin.
     Died,
-    /// Its calls have stalled, and no canary has passed.
+    /// It has been in doubt for `--dead-after`.
     Hung,
 }
 

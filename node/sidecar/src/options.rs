@@ -143,11 +143,11 @@ pub struct Options {
     )]
     pub health: String,
     /// Time after which a worker is considered dead if it is unreachable, if it responds to no health check and sends
-    /// no data, or if no --canary passes
+    /// no data, or if no --canary passes. With a command, also if GET /health returns 503 while it has no sessions and calls
     #[arg(long, value_name = "DURATION", default_value = "300s", value_parser = duration::or_seconds, help_heading = "Health")]
     pub dead_after: Duration,
-    /// Shell command that makes one small inference, such as a curl line. It runs only after calls have stalled, and takes no
-    /// slot. If none exits with 0 within --dead-after, the worker is dead
+    /// Shell command that makes one small inference, such as a curl line. It runs only after calls have stalled or failed, or GET /health
+    /// has returned 503, and takes no slot. If none exits with 0 within --dead-after, the worker is dead
     #[arg(long, value_name = "COMMAND", value_parser = clap::builder::NonEmptyStringValueParser::new(), help_heading = "Health")]
     pub canary: Option<String>,
     /// Exit if the worker isn't healthy within this time [default: wait forever]
@@ -262,7 +262,7 @@ pub struct Settings {
     pub health_port: Option<Target>,
     /// How long a worker that accepts connections may be unresponsive (`--dead-after`).
     pub dead_after: Duration,
-    /// The shell command that tests a stalled worker.
+    /// The shell command that tests a worker that is in doubt.
     pub canary: Option<String>,
     /// The URL that is notified of ended sessions.
     pub on_end: Option<http::Uri>,

@@ -34,7 +34,7 @@ pub use node::{ADMIN_TOKEN, Node, WrapTransport};
 pub use sidecar::Sidecar;
 pub use sim::{Sim, run, simulate};
 pub use websocket::WebSocket;
-pub use worker::{Condition, ECHO, Lifetime, Received, SUM, Worker};
+pub use worker::{Condition, ECHO, Lifetime, Received, SUM, WATCH, Worker};
 
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use crate::millis;
 use crate::sim::Sim;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, BodyStream, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
@@ -32,6 +32,9 @@ pub const SUM: &str = "/sim.Worker/Sum";
 /// Sends the response headers first, and then each part of the request body back as it arrives.
 pub const ECHO: &str = "/sim.Worker/Echo";
 
+/// The method that gRPC's libraries call for their health checks. The worker treats it as [`SUM`].
+pub const WATCH: &str = "/grpc.health.v1.Health/Watch";
+
 type Body = UnsyncBoxBody<Bytes, hyper::Error>;
 
 /// A message with gRPC's length prefix.
@@ -54,6 +57,8 @@ pub struct Received {
     pub session: String,
     /// Its headers.
     pub headers: HeaderMap,
+    /// The HTTP version of its connection.
+    pub version: Version,
 }
 
 /// A session, as its worker has seen it.
@@ -107,7 +112,8 @@ struct State {
     stop: CancellationToken,
     condition: Condition,
     is_unhealthy: bool,
-    is_http1_only: bool,
+    /// The only HTTP version that it supports.
+    only: Option<Version>,
     has_keepalive: bool,
 }
 
@@ -140,7 +146,15 @@ impl Worker {
     /// Starts a worker that supports only HTTP/1.1.
     pub fn start_http1(sim: &Sim, name: &str, region: &str) -> Worker {
         let worker = Worker::new(sim, name, region);
-        worker.state.lock().is_http1_only = true;
+        worker.state.lock().only = Some(Version::HTTP_11);
+        worker.restart();
+        worker
+    }
+
+    /// Starts a worker that supports only HTTP/2, as gRPC's servers do.
+    pub fn start_http2(sim: &Sim, name: &str, region: &str) -> Worker {
+        let worker = Worker::new(sim, name, region);
+        worker.state.lock().only = Some(Version::HTTP_2);
         worker.restart();
         worker
     }
@@ -262,18 +276,20 @@ impl Worker {
                 .keep_alive_interval(millis(10_000))
                 .keep_alive_timeout(millis(5_000));
         }
-        let is_http1_only = self.state.lock().is_http1_only;
-        if is_http1_only {
-            server = server.http1_only();
-        }
+        let only = self.state.lock().only;
+        server = match only {
+            Some(Version::HTTP_2) => server.http2_only(),
+            Some(_) => server.http1_only(),
+            None => server,
+        };
         while let Some(Ok((stream, _))) = stop.run_until_cancelled(listener.accept()).await {
             let worker = self.clone();
             let service =
                 hyper::service::service_fn(move |request| worker.clone().respond(request));
             let stream = TokioIo::new(stream);
             let stop = stop.clone();
-            // With upgrades, the builder ignores `http1_only`.
-            if is_http1_only {
+            // With upgrades, the builder ignores that restriction.
+            if only.is_some() {
                 let connection = server.serve_connection(stream, service).into_owned();
                 tasks::spawn(
                     Kind::Worker,
@@ -300,6 +316,7 @@ impl Worker {
         }
         let status = match request.uri().path() {
             SUM | ECHO => return self.call(request).await,
+            WATCH => return self.call(request).await,
             path if path.starts_with("/inference.") => return self.call(request).await,
             Self::HEALTH if self.state.lock().is_unhealthy => StatusCode::SERVICE_UNAVAILABLE,
             Self::HEALTH if self.state.lock().restarts_until > Some(clock::now()) => {
@@ -343,6 +360,7 @@ impl Worker {
             state.received.push(Received {
                 session: session.clone(),
                 headers: parts.headers.clone(),
+                version: parts.version,
             });
             state
                 .lifetimes

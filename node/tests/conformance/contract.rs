@@ -131,6 +131,16 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("C-QUE-3", "needs versions without a free slot: turns.rs"),
     ("C-QUE-4", "needs versions without a free slot: turns.rs"),
     (
+        "C-QUE-5",
+        "needs versions without a free slot: grpc_clients.rs",
+    ),
+    ("C-ERR-27", "needs no worker: grpc_clients.rs"),
+    ("C-ABS-5", "needs two users: grpc_clients.rs"),
+    (
+        "C-HLT-3",
+        "needs versions without a free slot: grpc_clients.rs",
+    ),
+    (
         "C-SCH-1",
         "needs random load and faults: chaos/src/sim/pool",
     ),

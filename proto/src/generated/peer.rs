@@ -557,6 +557,18 @@ pub struct WorkerReport {
     /// As in the last pong of its sidecar, if that is attached to the node.
     #[prost(uint64, optional, tag = "15")]
     pub unresponsive_ms: ::core::option::Option<u64>,
+    /// The time since the node has counted five failures that overload doesn't explain.
+    #[prost(uint64, optional, tag = "16")]
+    pub failed_ms: ::core::option::Option<u64>,
+    /// As in the hello of its sidecar, if that is attached to the node.
+    #[prost(bool, tag = "17")]
+    pub runs_command: bool,
+    /// As in the hello of its sidecar, if that is attached to the node.
+    #[prost(bool, tag = "18")]
+    pub has_canary: bool,
+    /// Its version has `--eject off`.
+    #[prost(bool, tag = "19")]
+    pub never_ejects: bool,
 }
 /// Selects the worker whose idle credits to return.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

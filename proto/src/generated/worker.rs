@@ -167,6 +167,12 @@ pub struct Hello {
     /// work until `health` reports that it serves. `models` precedes that, unless the list can't be read.
     #[prost(bool, tag = "29")]
     pub awaits_models: bool,
+    /// The sidecar runs the worker's command, so it can restart it.
+    #[prost(bool, tag = "30")]
+    pub runs_command: bool,
+    /// The sidecar has --canary.
+    #[prost(bool, tag = "31")]
+    pub has_canary: bool,
 }
 /// A session that occupies one of the sidecar's slots.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -467,6 +473,19 @@ pub struct Ping {
     /// As in Welcome.
     #[prost(uint32, tag = "11")]
     pub slots: u32,
+    /// Set while any node reports that the worker fails, unless its version has `--eject off`.
+    #[prost(message, optional, tag = "12")]
+    pub failing: ::core::option::Option<Failing>,
+}
+/// The worker's calls or its `/health` fail.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Failing {
+    /// The time since a node has counted five failures that overload doesn't explain, in milliseconds; unset if none has.
+    #[prost(uint64, optional, tag = "1")]
+    pub failed_ms: ::core::option::Option<u64>,
+    /// As in Stall.
+    #[prost(uint64, optional, tag = "2")]
+    pub output_ms: ::core::option::Option<u64>,
 }
 /// Reports that no other worker can serve this worker's version.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -549,6 +568,10 @@ pub struct OpenTunnel {
     /// Set in an Open frame that data may follow, and in a `resume_tunnel` while that open is not confirmed.
     #[prost(message, optional, tag = "21")]
     pub pipelined: ::core::option::Option<PipelinedOpen>,
+    /// Whether the node uses HTTP/2 on the tunnel if the worker's port supports both versions. If it is unset, the sidecar reports
+    /// such a port as HTTP/2.
+    #[prost(bool, optional, tag = "22")]
+    pub prefers_http2: ::core::option::Option<bool>,
 }
 /// Identifies an open whose data was sent before the sidecar confirmed it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

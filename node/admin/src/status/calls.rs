@@ -4,7 +4,7 @@ use super::rows::Rows;
 use super::unserved::forget_command;
 use super::{CallFacts, FunctionStatus, state};
 use pontoon_findings::Kind;
-use pontoon_health::{Problem, Suspect, Trouble};
+use pontoon_health::{Problem, Restart, Suspect, Trouble};
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::FunctionId;
 use pontoon_raft::catalog::Catalog;
@@ -82,6 +82,7 @@ fn of_worker(
         _ if problem.is_unauthorized => {
             "if its server wants an API key, give that to its sidecar with `--server-key-file`; after a change, restart the sidecar"
         }
+        _ if let Some(restart) = problem.restart() => restart_advice(restart),
         Trouble::Ejected => {
             "see the worker's log and its GPU; it returns to service by itself once it works"
         }
@@ -106,6 +107,25 @@ fn of_worker(
         cure: with_requests_first(suspect.as_ref(), cure),
         affects_calls: true,
         ..Default::default()
+    }
+}
+
+fn restart_advice(restart: Restart) -> &'static str {
+    match restart {
+        Restart::UnlessCanaryPasses => {
+            "see the worker's log and its GPU; its sidecar restarts it unless it works or its canary passes within `--dead-after`"
+        }
+        Restart::WhenIdle => {
+            "see the worker's log and its GPU; its sidecar restarts it after `--dead-after` without sessions and calls, or \
+             regardless of those with `--canary`"
+        }
+        Restart::Unsupervised => {
+            "see the worker's log and its GPU; nothing will restart it, so do that if it doesn't recover. A sidecar that runs the \
+             server's command does that by itself with `--canary`"
+        }
+        Restart::EjectionOff => {
+            "see the worker's log and its GPU; nothing will restart it, because with `--eject off` only a stall runs a `--canary`"
+        }
     }
 }
 

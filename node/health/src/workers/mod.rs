@@ -23,7 +23,7 @@ pub use losses::{Departure, Losses, Machine, ModelHashes};
 pub use model::Recovery;
 pub use output::{OutputFilter, is_grpc_probe};
 pub use rejected::{RejectedFor, RejectedSidecars};
-pub use reports::{Problem, Reports, Trouble};
+pub use reports::{Problem, Reports, Restart, Supervision, Trouble};
 pub use table::{HealthState, HealthStates, Model};
 pub use version::VersionHealth;
 pub use watch::{HealthCell, Watch, Watched};
@@ -32,7 +32,7 @@ pub use worker::WorkerHealth;
 use parking_lot::Mutex;
 use pontoon_net::tasks;
 use pontoon_proto::id::{VersionId, WorkerId};
-use pontoon_proto::worker::Stall;
+use pontoon_proto::worker::{Failing, Stall};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -113,8 +113,8 @@ impl Health {
         &self.reports.rejected
     }
 
-    /// The stall of a worker at any node, for its sidecar.
-    pub fn stall(&self, id: WorkerId) -> Option<Stall> {
-        self.reports.stall(id)
+    /// The stall and the failures of a worker at any node, for its sidecar.
+    pub fn doubts(&self, id: WorkerId) -> (Option<Stall>, Option<Failing>) {
+        self.reports.doubts(id)
     }
 }

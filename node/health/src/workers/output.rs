@@ -101,6 +101,8 @@ pub fn is_grpc_probe(path: &str) -> bool {
     let method = path.strip_prefix("/inference.GRPCInferenceService/");
     path.starts_with("/grpc.health.")
         || path.starts_with("/grpc.reflection.")
+        || path.starts_with("/grpc.channelz.")
+        || path.starts_with("/xds.service.orca.")
         || method.is_some_and(|method| KSERVE.contains(&method))
 }
 

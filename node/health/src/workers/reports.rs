@@ -15,7 +15,7 @@ use pontoon_net::clock;
 use pontoon_proto::connect::{TEXT_MAX, printable, printable_name};
 use pontoon_proto::id::{NodeId, WorkerId};
 use pontoon_proto::peer::WorkerReport;
-use pontoon_proto::worker::Stall;
+use pontoon_proto::worker::{Failing, Stall};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
@@ -44,6 +44,28 @@ pub enum Trouble {
     Failing,
 }
 
+/// The means of a worker's sidecar to restart it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Supervision {
+    /// It runs the worker's command.
+    pub runs_command: bool,
+    /// It has `--canary`.
+    pub has_canary: bool,
+}
+
+/// The fate of a worker that does not recover (K-HLT-4).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Restart {
+    /// Its sidecar restarts it unless a canary passes.
+    UnlessCanaryPasses,
+    /// Its sidecar restarts it once it has no sessions and calls.
+    WhenIdle,
+    /// Nothing restarts it, because its sidecar lacks a command or a canary.
+    Unsupervised,
+    /// Nothing restarts it, because its version has `--eject off`.
+    EjectionOff,
+}
+
 /// The observations of one worker, by one node or merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Problem {
@@ -54,6 +76,11 @@ pub struct Problem {
     pub is_unauthorized: bool,
     /// The number of consecutive failures and the last one, if they are enough for an ejection.
     pub(super) failures: Option<(u32, String)>,
+    /// The time of the last failure, if there are enough that overload doesn't explain.
+    pub(super) failed: Option<Instant>,
+    /// Its version has `--eject off`.
+    pub(super) never_ejects: bool,
+    pub(super) supervision: Supervision,
     /// Some of the models that are affected.
     pub(super) models: BTreeSet<String>,
     /// The number of calls that have stalled since its last output.
@@ -87,6 +114,9 @@ impl Problem {
         Self {
             is_ejected: is_ejected && failures.is_some(),
             failures: failures.map(|all| (all.count, all.last.to_string())),
+            failed: state
+                .failures()
+                .and_then(|all| all.doubted_since.and(Some(all.at))),
             models: model.map(str::to_owned).into_iter().collect(),
             stalled_calls: stall.map_or(0, |stall| stall.calls),
             stalled_in_flight: stall.map_or(0, |_| health.stalled_in_flight()),
@@ -120,6 +150,29 @@ impl Problem {
             (self.is_unhealthy || self.is_unauthorized || self.failures.is_some())
                 .then_some(Trouble::Failing)
         }
+    }
+
+    /// Whether it has stalls or failures that a restart may cure.
+    pub(super) fn may_need_restart(&self) -> bool {
+        self.stall.is_some() || self.failed.is_some() || self.is_unhealthy
+    }
+
+    /// `None` if nothing suggests that it needs a restart.
+    pub fn restart(&self) -> Option<Restart> {
+        let Supervision {
+            runs_command,
+            has_canary,
+        } = self.supervision;
+        let restart = if self.never_ejects && self.stall.is_none() {
+            Restart::EjectionOff
+        } else if runs_command && has_canary {
+            Restart::UnlessCanaryPasses
+        } else if runs_command && self.is_unhealthy && !self.never_ejects {
+            Restart::WhenIdle
+        } else {
+            Restart::Unsupervised
+        };
+        self.may_need_restart().then_some(restart)
     }
 
     /// The models whose calls have failed, if those failures are its only reason.
@@ -167,6 +220,10 @@ impl Problem {
         self.is_unhealthy |= other.is_unhealthy;
         self.is_unauthorized |= other.is_unauthorized;
         self.failures = self.failures.max(other.failures.clone());
+        self.failed = self.failed.max(other.failed);
+        self.never_ejects |= other.never_ejects;
+        self.supervision.runs_command |= other.supervision.runs_command;
+        self.supervision.has_canary |= other.supervision.has_canary;
         self.stalled_calls = self.stalled_calls.saturating_add(other.stalled_calls);
         self.stalled_in_flight = self
             .stalled_in_flight
@@ -192,6 +249,10 @@ impl Problem {
             unauthorized: self.is_unauthorized,
             failures,
             last_failure,
+            failed_ms: self.failed.map(age),
+            never_ejects: self.never_ejects,
+            runs_command: self.supervision.runs_command,
+            has_canary: self.supervision.has_canary,
             models: self.models.iter().cloned().collect(),
             stalled_calls: self.stalled_calls,
             stalled_ms: self.stall.map_or(0, |(last, _)| age(last)),
@@ -211,6 +272,12 @@ impl Problem {
             is_unauthorized: report.unauthorized,
             failures: (report.failures > 0)
                 .then(|| (report.failures, printable(&report.last_failure))),
+            failed: report.failed_ms.and_then(ago),
+            never_ejects: report.never_ejects,
+            supervision: Supervision {
+                runs_command: report.runs_command,
+                has_canary: report.has_canary,
+            },
             models: report
                 .models
                 .iter()
@@ -286,12 +353,22 @@ impl Reports {
         Some(self.merged(worker)).filter(Problem::is_shown)
     }
 
-    pub(super) fn stall(&self, worker: WorkerId) -> Option<Stall> {
+    pub(super) fn doubts(&self, worker: WorkerId) -> (Option<Stall>, Option<Failing>) {
         let problem = self.merged(worker);
-        Some(Stall {
-            stalled_ms: age(problem.stall?.0),
-            output_ms: problem.output.map(age),
-        })
+        let output_ms = problem.output.map(age);
+        let stall = problem.stall.map(|(last, _)| Stall {
+            stalled_ms: age(last),
+            output_ms,
+        });
+        let failing = Failing {
+            failed_ms: problem.failed.map(age),
+            output_ms,
+        };
+        let is_failing = problem.failed.is_some() || problem.is_unhealthy;
+        (
+            stall,
+            (is_failing && !problem.never_ejects).then_some(failing),
+        )
     }
 
     fn merged(&self, worker: WorkerId) -> Problem {

@@ -53,6 +53,10 @@ pub(super) struct Failures {
     pub(super) at: Instant,
     /// Only output ends such a run, because a hung server still responds to a `GET`.
     has_stall: bool,
+    /// The number of those that overload doesn't explain, since a canary last passed.
+    unexplained: u32,
+    /// The time at which that number reached [`FAILURES`], which puts the worker in doubt (K-HLT-4).
+    pub(super) doubted_since: Option<Instant>,
 }
 
 /// The calls that have stalled since the last output.
@@ -257,11 +261,28 @@ fn next_failures(run: Option<Failures>, event: Event, now: Instant) -> Option<Fa
         Event::Ended {
             result: CallResult::Failure(last),
             ..
-        } => Some(Failures {
-            count: run.map_or(1, |run| run.count.saturating_add(1)),
-            last,
-            at: now,
-            has_stall: last == CallFailure::Stall || run.is_some_and(|run| run.has_stall),
+        } => {
+            let unexplained = run
+                .map_or(0, |run| run.unexplained)
+                .saturating_add((!last.may_be_overload()).into());
+            Some(Failures {
+                count: run.map_or(1, |run| run.count.saturating_add(1)),
+                last,
+                at: now,
+                has_stall: last == CallFailure::Stall || run.is_some_and(|run| run.has_stall),
+                unexplained,
+                doubted_since: run
+                    .and_then(|run| run.doubted_since)
+                    .or((unexplained >= FAILURES).then_some(now)),
+            })
+        }
+        Event::WorkedAt(at) => run.map(|run| match run.doubted_since {
+            Some(since) if since <= at => Failures {
+                unexplained: 0,
+                doubted_since: None,
+                ..run
+            },
+            _ => run,
         }),
         _ => run,
     }

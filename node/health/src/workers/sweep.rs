@@ -42,10 +42,10 @@ impl Health {
     fn sweep(&self) {
         let elsewhere = self.reports.elsewhere();
         let now = clock::now();
-        // This node must avoid an unhealthy worker from its first call on, and report the output of a stalled one.
+        // This node must avoid an unhealthy worker from its first call on, and report the output of one that is in doubt.
         let reported = elsewhere
             .iter()
-            .filter(|(_, problem)| problem.is_unhealthy || problem.stalled_calls > 0);
+            .filter(|(_, problem)| problem.may_need_restart());
         let reported: Vec<_> = reported.filter_map(|(id, _)| self.worker(*id)).collect();
         let versions: Vec<Workers> = {
             let mut versions = self.versions.lock();
@@ -137,6 +137,8 @@ impl Health {
             // Nodes must not repeat each other's reports, or none would ever end.
             is_unhealthy: seen.is_unhealthy,
             is_unauthorized,
+            never_ejects: !facts.ejects,
+            supervision: seen.supervision,
             unresponsive: seen.unresponsive,
             canary_passed: seen.canary_passed,
             output: seen.output,
@@ -162,9 +164,9 @@ impl Health {
             };
             problem = problem.merge(&Problem::of(health, is_ejected));
         }
-        let is_stalled_elsewhere = elsewhere.is_some_and(|other| other.stalled_calls > 0);
-        (problem.is_shown() || problem.canary_passed.is_some() || is_stalled_elsewhere)
-            .then_some(problem)
+        let is_in_doubt =
+            problem.may_need_restart() || elsewhere.is_some_and(Problem::may_need_restart);
+        (problem.is_shown() || problem.canary_passed.is_some() || is_in_doubt).then_some(problem)
     }
 }
 

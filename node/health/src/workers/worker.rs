@@ -1,7 +1,7 @@
 //! `WorkerHealth` has the health of one worker for each of its models, and the reports of its sidecar.
 
 use super::model::{ModelHealth, Recovery};
-use super::reports::Problem;
+use super::reports::{Problem, Supervision};
 use super::state::SHOWN_FOR;
 use super::table::Model;
 use super::version::VersionHealth;
@@ -42,6 +42,7 @@ pub struct WorkerHealth {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Seen {
     pub(super) is_unhealthy: bool,
+    pub(super) supervision: Supervision,
     /// Since when its health path has timed out without any output, if that is unusually long.
     pub(super) unresponsive: Option<Instant>,
     pub(super) canary_passed: Option<Instant>,
@@ -144,6 +145,11 @@ impl WorkerHealth {
     pub fn set_unhealthy(&self, is_unhealthy: bool) {
         self.seen.lock().is_unhealthy = is_unhealthy;
         self.version.sweep.notify_one();
+    }
+
+    /// Applies its sidecar's hello.
+    pub fn set_supervision(&self, supervision: Supervision) {
+        self.seen.lock().supervision = supervision;
     }
 
     /// Applies its sidecar's report of the time for which it has been slow or hung.

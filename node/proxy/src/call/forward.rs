@@ -309,7 +309,7 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
     /// Whether a gRPC-Web call has a stream to the HTTP port of a worker that serves gRPC on another one.
     fn needs_grpc_port(&self, prepared: &Prepared<J::Handle>) -> bool {
         self.call.head.dialect == Dialect::GrpcWeb
-            && prepared.request.kind == CallKind::Plain
+            && prepared.request.kind == CallKind::Duplex
             && prepared
                 .located
                 .stream

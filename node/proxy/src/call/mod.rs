@@ -19,6 +19,7 @@ mod fault;
 mod forward;
 pub(crate) mod forwarded_head;
 mod gates;
+mod grpc_services;
 mod hand_off;
 mod in_flight;
 mod last_resort;
@@ -61,6 +62,7 @@ use exchange::responder::Responder;
 use exchange::upgrade::Upgrade;
 use exchange::{End, Exchange};
 use forwarded_head::Arrival;
+use grpc_services::StandardMethod;
 use http::{Method, Request};
 use in_flight::Registration;
 use pontoon_auth::Caller;
@@ -70,8 +72,8 @@ use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::memory::Holder;
 use pontoon_net::{clock, random, tasks};
 use pontoon_proto::fault::Fault;
-use pontoon_proto::head::Head;
 use pontoon_proto::head::KEEPALIVE;
+use pontoon_proto::head::{Dialect, Head};
 use pontoon_proto::id::VersionId;
 use pontoon_proto::{cookies, key};
 use pontoon_scheduler::SessionService;
@@ -114,6 +116,12 @@ impl<J: SessionService> Call<'_, J> {
     /// Whether it only opens, finds or ends a session, and reaches no worker (C-ABS).
     fn is_absorbed(&self) -> bool {
         self.head.absorb && matches!(self.parts.method, Method::POST | Method::DELETE)
+    }
+
+    /// Whether it is a stream that a gRPC library may have opened by itself (C-HLT-3).
+    fn is_background_stream(&self) -> bool {
+        self.head.dialect == Dialect::Grpc
+            && StandardMethod::of(self.parts.uri.path()) == Some(StandardMethod::Background)
     }
 
     /// The version that the call names. The headers of a caller without a credential choose none (C-PUB-3).
@@ -164,6 +172,7 @@ pub(crate) fn serve<J: SessionService>(
     if let Some(domain) = &cx.function_domain {
         host::read(&mut parts, domain);
     }
+    local::session_end::translate(&mut parts);
     let arrived_at = parts
         .extensions
         .get::<Arrival>()

@@ -4,7 +4,7 @@ use super::authenticate::{link, resource};
 use super::exchange::responder::Responder;
 use super::exchange::{End, Exchange};
 use super::fault::{self, ErrorBody, Extras, ReplyFormat};
-use super::local::probe;
+use super::local::{probe, session_end};
 use super::rewrite::set_cookies::CookieUpdate;
 use super::rewrite::{call_id, cors, headers};
 use super::stop::{CallError, Reason, Stop};
@@ -16,7 +16,7 @@ use http::header::{CACHE_CONTROL, HeaderValue, ORIGIN, WWW_AUTHENTICATE};
 use pontoon_auth::{Caller, Rejected};
 use pontoon_health::Ending;
 use pontoon_net::random;
-use pontoon_proto::fault::{Blame, Fault};
+use pontoon_proto::fault::{Blame, Code, Fault};
 use pontoon_proto::head::{Dialect, REASON, Wanted};
 use pontoon_proto::id::{RequestId, VersionId};
 use pontoon_scheduler::SessionService;
@@ -177,6 +177,7 @@ impl<'a> Progress<'a> {
             Stop::Left => return Some(Ending::LeftEarly),
             Stop::Reject(error) => return Some(self.reject(call, exchange, error)),
             Stop::Health(is_serving) => probe::response(call.parts, is_serving),
+            Stop::SessionEnded => session_end::response(),
             Stop::Respond(mut response) => {
                 let headers = response.headers_mut();
                 headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -238,6 +239,11 @@ impl<'a> Progress<'a> {
             _ => explanation.as_deref(),
         };
         let mut response = fault::render(error.fault, &format, extras);
+        // With any other status, a library would stop using the connection, and its application's calls would hide the cause.
+        if call.is_background_stream() && error.fault != Fault::Draining {
+            let unimplemented = HeaderValue::from(Code::Unimplemented as u16);
+            response.headers_mut().insert("grpc-status", unimplemented);
+        }
         self.cookies.deletes_common |= error.clear_cookie;
         let own = self
             .cookies

@@ -15,6 +15,8 @@ pub(crate) enum Stop {
     Respond(Box<Response<Bytes>>),
     /// It is a health check, and this is whether its function is serving.
     Health(bool),
+    /// It is the gRPC call that ends a session, and has succeeded.
+    SessionEnded,
     /// The client has left.
     Left,
     /// A reload is replacing this process, so its successor serves the call.

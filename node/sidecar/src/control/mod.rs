@@ -6,12 +6,12 @@
 
 pub(crate) mod attach;
 pub(crate) mod contact;
+pub(crate) mod doubts;
 pub(crate) mod fresh_starts;
 pub(crate) mod known_nodes;
 pub(crate) mod outage;
 pub(crate) mod quorum;
 pub(crate) mod selector;
-pub(crate) mod stalls;
 pub(crate) mod status;
 pub(crate) mod stream;
 mod survey;

@@ -212,6 +212,8 @@ async fn attach<'a>(
         idle_links_by_slots: settings.spares.is_none(),
         stateless: !settings.recycle,
         recycles: settings.recycle,
+        runs_command: !settings.command.is_empty(),
+        has_canary: settings.canary.is_some(),
         not_serving: !reported.serving,
         awaits_models: !reported.has_tried_models,
         incarnation: incarnation.catalog_incarnation(),
@@ -495,7 +497,7 @@ impl<K: StreamEvents> Stream<'_, K> {
                 }
                 self.note_drain(ping.drained);
                 self.incarnation
-                    .stalls()
+                    .doubts()
                     .on_ping(&ping, self.incarnation.age());
                 if ping.round_trip_us != 0 {
                     self.number
@@ -507,7 +509,7 @@ impl<K: StreamEvents> Stream<'_, K> {
                     in_use: self.incarnation.in_use.ids(),
                     quorum: self.incarnation.quorums().reach().into(),
                     resumed_tunnels: self.incarnation.counters.tunnels_resumed.get(),
-                    canary_passed_ms: self.incarnation.stalls().passed_ms(self.incarnation.age()),
+                    canary_passed_ms: self.incarnation.doubts().passed_ms(self.incarnation.age()),
                     unresponsive_ms: unresponsive.map(|time| time.as_millis() as u64),
                 }));
             }

@@ -2,7 +2,7 @@
 
 use super::http::HealthPath;
 use super::identity::Identity;
-use super::protocol::Support;
+use super::protocol::{self, Support};
 use super::silence::Silence;
 use super::target::Target;
 use parking_lot::Mutex;
@@ -46,6 +46,32 @@ impl Detected {
 
     pub(crate) fn protocol(&self) -> WorkerProtocol {
         self.support.borrow().protocol
+    }
+
+    /// The protocol for the sidecar's own HTTP requests.
+    pub(crate) fn plain_protocol(&self) -> WorkerProtocol {
+        match self.support.borrow().versions() {
+            WorkerProtocol::Both => WorkerProtocol::Http1,
+            protocol => protocol,
+        }
+    }
+
+    /// Whether its HTTP/2 port supports HTTP/1.1. A gRPC server may log an error for the test, so a negative result is final.
+    /// Without a result, the detection is repeated.
+    pub(super) async fn has_http1(&self, has_grpc_port: bool) -> Option<bool> {
+        let before = *self.support.borrow();
+        if has_grpc_port {
+            return Some(true);
+        }
+        if before.has_http1 == Some(false) {
+            return before.has_http1;
+        }
+        let found = protocol::has_http1(&self.target).await;
+        let found = found.or((before.versions() == WorkerProtocol::Both).then_some(true));
+        if found.is_none() {
+            self.doubt();
+        }
+        found
     }
 
     pub(super) fn has_responded(&self) -> bool {

@@ -106,7 +106,7 @@ impl LastReceived {
         self.millis.store(now.as_millis() as u64, Ordering::Relaxed);
     }
 
-    fn at(&self) -> Instant {
+    pub(super) fn at(&self) -> Instant {
         self.origin + Duration::from_millis(self.millis.load(Ordering::Relaxed))
     }
 }
@@ -482,7 +482,7 @@ impl Probe {
                 SLOW_DETECTION_PAUSE
             };
         match detected.map(|detection| detection.support) {
-            Ok(Some(support)) => self.set_support(support),
+            Ok(Some(support)) => self.set_support(support).await,
             Err(error) if forwarder::has_no_server(&error) => return Err(self.without_server()),
             // The check itself finds out whether the worker is busy or gone.
             Ok(None) | Err(_) => {}
@@ -507,17 +507,21 @@ impl Probe {
             let cause = "the worker accepts connections, but its protocol is not detected yet";
             return Err(WorkerState::Unsure(cause.to_owned()));
         }
-        self.set_support(support.unwrap_or(Support::HTTP1));
+        self.set_support(support.unwrap_or(Support::HTTP1)).await;
         let is_assumed = &self.found.is_assumed;
         is_assumed.store(support.is_none(), Ordering::Relaxed);
         self.has_detected = true;
         Ok(())
     }
 
-    fn set_support(&mut self, mut support: Support) {
+    async fn set_support(&mut self, mut support: Support) {
         let before = *self.found.support.borrow();
-        if matches!(self.check, Check::Grpc(_)) {
+        if matches!(self.check, Check::Grpc(_)) && support.protocol != WorkerProtocol::Http2 {
             support.protocol = WorkerProtocol::Http2;
+            support.has_http1 = None;
+        }
+        if support.has_http1.is_none() {
+            support.has_http1 = self.found.has_http1(self.has_grpc_port).await;
         }
         if self.has_grpc_port {
             support.streams_max = before.streams_max;

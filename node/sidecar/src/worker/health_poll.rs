@@ -46,7 +46,7 @@ async fn poll(incarnation: &WorkerIncarnation) {
             Some(HealthPath::Present(path)) => path,
         };
         worker.silence.on_request(clock::now());
-        let status = http::get_any(&worker.target, worker.protocol(), path, TIMEOUT).await;
+        let status = http::get_any(&worker.target, worker.plain_protocol(), path, TIMEOUT).await;
         if status.is_err() && !http::has_timed_out(&status) {
             worker.doubt();
         }
@@ -59,6 +59,9 @@ async fn poll(incarnation: &WorkerIncarnation) {
             Ok(StatusCode::SERVICE_UNAVAILABLE) => true,
             _ => continue,
         };
+        incarnation
+            .doubts()
+            .on_health_check(is_failing, incarnation.age());
         let changed = incarnation.status.send_if_modified(|status| {
             std::mem::replace(&mut status.is_failing, is_failing) != is_failing
         });
@@ -75,8 +78,15 @@ async fn poll(incarnation: &WorkerIncarnation) {
 /// Repeats the first request with the long timeout. LiteLLM may exceed even that, so after the first timeout it is asked by name.
 async fn find_path(worker: &Detected, is_first: bool) -> HealthPath {
     let target = &worker.target;
-    let get =
-        |path| http::fetch_health(target, worker.protocol(), path, http::HEALTH_START, TIMEOUT);
+    let get = |path| {
+        http::fetch_health(
+            target,
+            worker.plain_protocol(),
+            path,
+            http::HEALTH_START,
+            TIMEOUT,
+        )
+    };
     let response = get(http::HEALTH_PATH).await;
     let found = HealthPath::of(&response);
     let (path, text) = LIVELINESS;

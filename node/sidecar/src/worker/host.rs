@@ -28,7 +28,14 @@ pub(crate) const WELCOME_DELAY_MAX: Duration = Duration::from_secs(2);
 async fn needs_localhost(worker: &Detected, path: &str) -> io::Result<bool> {
     let rejects = async |host| {
         let read = http::Read::Headers;
-        let response = http::fetch(&worker.target, worker.protocol(), host, path, read, TIMEOUT);
+        let response = http::fetch(
+            &worker.target,
+            worker.plain_protocol(),
+            host,
+            path,
+            read,
+            TIMEOUT,
+        );
         match response.await?.status().as_u16() {
             // The worker is still loading.
             500.. => Err(io::Error::other("server error")),

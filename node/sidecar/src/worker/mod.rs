@@ -33,6 +33,7 @@ pub(crate) mod silence;
 pub(crate) mod supervisor;
 pub mod target;
 pub(crate) mod users;
+pub(crate) mod websockets;
 
 /// Set in the environment of a canary, whose start is not logged.
 const CANARY_VARIABLE: &str = "PONTOON_CANARY";

@@ -218,7 +218,15 @@ async fn fetch(incarnation: &WorkerIncarnation) -> Result<Vec<Value>, ListError>
     let worker = &incarnation.worker;
     let read = http::Read::Body(BODY_MAX);
     let host = incarnation.host().unwrap_or(worker.target.host());
-    let response = http::fetch(&worker.target, worker.protocol(), host, PATH, read, TIMEOUT).await;
+    let response = http::fetch(
+        &worker.target,
+        worker.plain_protocol(),
+        host,
+        PATH,
+        read,
+        TIMEOUT,
+    )
+    .await;
     let response = response.map_err(|error| ListError::Failed(error.to_string()))?;
     let entries = match response.status() {
         StatusCode::OK => entries(response.body()),

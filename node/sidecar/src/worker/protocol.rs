@@ -1,10 +1,15 @@
 //! Detects the worker's protocol: it supports HTTP/2 if it responds to the HTTP/2 preface with SETTINGS.
 //!
-//! This is tested on a separate connection, because an HTTP/1.1 server responds with an error and closes it.
+//! This is tested on a separate connection, because an HTTP/1.1 server responds with an error and closes it. [`has_http1`] then
+//! tests whether the port of an HTTP/2 server supports HTTP/1.1 too.
 
 use super::forwarder;
 use super::identity::processes;
 use super::target::{self, Target};
+use bytes::Bytes;
+use http::header::HOST;
+use http::{Request, Version};
+use pontoon_net::http1::{self, Read};
 use pontoon_proto::connect::PREFACE;
 use pontoon_proto::connect::WorkerProtocol;
 use std::collections::BTreeSet;
@@ -30,7 +35,10 @@ const SETTING: usize = 6;
 /// The way in which a worker takes calls. Each CONNECT reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Support {
+    /// The highest version that its port supports.
     pub(crate) protocol: WorkerProtocol,
+    /// Whether that port supports HTTP/1.1; `None` until that is known.
+    pub(crate) has_http1: Option<bool>,
     /// Its limit of concurrent HTTP/2 streams, if it has one.
     pub(crate) streams_max: Option<u32>,
 }
@@ -38,8 +46,17 @@ pub(crate) struct Support {
 impl Support {
     pub(super) const HTTP1: Self = Self {
         protocol: WorkerProtocol::Http1,
+        has_http1: Some(true),
         streams_max: None,
     };
+
+    /// The versions that its port supports.
+    pub(crate) fn versions(self) -> WorkerProtocol {
+        match (self.protocol, self.has_http1) {
+            (WorkerProtocol::Http2, Some(true)) => WorkerProtocol::Both,
+            (protocol, _) => protocol,
+        }
+    }
 }
 
 /// The result of [`detect`].
@@ -113,6 +130,26 @@ pub(super) async fn detect(
     })
 }
 
+/// Tests whether the port of an HTTP/2 server supports HTTP/1.1 too; `None` if it is too busy to tell.
+pub(super) async fn has_http1(target: &Target) -> Option<bool> {
+    let test = async {
+        let stream = target.dial(WITHIN, WorkerProtocol::Http1).await?;
+        // No server runs a model for this method.
+        let request = Request::options("/").header(HOST, target.host());
+        let request = request.body(Bytes::new()).map_err(io::Error::other)?;
+        http1::send(stream, request, Read::Headers).await
+    };
+    match timeout(WITHIN, test).await.ok()? {
+        // Servers that need HTTP/2 may say so in HTTP/1: Kestrel with 400, and Node.js with TLS in HTTP/1.0.
+        Ok(response) => Some(
+            response.version() == Version::HTTP_11
+                && !matches!(response.status().as_u16(), 400 | 426 | 505),
+        ),
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => None,
+        Err(_) => Some(false),
+    }
+}
+
 /// Finds the processes that accept a few connections in a row, among these and their children. Stops at the second one.
 ///
 /// # Errors
@@ -168,6 +205,7 @@ async fn send_preface(
     let limit = settings.rfind(|setting| setting.starts_with(&MAX_CONCURRENT_STREAMS));
     Ok(Support {
         protocol: WorkerProtocol::Http2,
+        has_http1: None,
         streams_max: limit.map(|[_, _, value @ ..]| u32::from_be_bytes(*value)),
     })
 }
@@ -181,6 +219,7 @@ mod tests {
     async fn k_hlt_1_settings_response_to_the_preface_means_http2() {
         let http2 = |streams_max| Support {
             protocol: WorkerProtocol::Http2,
+            has_http1: None,
             streams_max,
         };
         for (answer, support) in [

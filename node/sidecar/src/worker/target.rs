@@ -159,7 +159,7 @@ impl Target {
         let handshake = async {
             match protocol {
                 WorkerProtocol::Http2 => trust.http2(stream, named).await,
-                WorkerProtocol::Http1 | WorkerProtocol::Http1AndGrpc => {
+                WorkerProtocol::Http1 | WorkerProtocol::Both | WorkerProtocol::Http1AndGrpc => {
                     trust.http1(stream, named).await
                 }
             }

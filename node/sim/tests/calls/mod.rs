@@ -19,6 +19,7 @@ mod findings;
 mod forwarding;
 mod front_ends;
 mod function_names;
+mod grpc_clients;
 mod isolation;
 mod lost_machines;
 mod memory;

@@ -1,10 +1,12 @@
 //! Tests that calls reach a server of the right protocol if gRPC and HTTP/1.1 are mixed: on two ports of one worker (K-CON-9),
-//! or on different workers of one version (C-ANY-7).
+//! on one port (K-CON-15), or on different workers of one version (C-ANY-7).
 
 use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, close_stream, open_stream};
 use crate::workers::http_client::session_of;
 use crate::workers::server::GatedServer;
-use pontoon_sim::{Cluster, Function, SUM, Sidecar, Worker, millis, run, secs};
+use http::Version;
+use pontoon_net::http1::{self, Read};
+use pontoon_sim::{Cluster, ECHO, Function, SUM, Sidecar, Worker, millis, run, secs};
 use tonic::Code;
 
 const REST: &str = "127.0.0.1:8002";
@@ -69,6 +71,66 @@ fn k_con_9_worker_serves_only_while_its_grpc_port_is_open() {
             id
         );
     });
+}
+
+#[test]
+fn k_con_15_call_uses_http2_only_if_it_needs_it_or_the_port_has_nothing_else() {
+    let types = [
+        ("application/json", false),
+        ("application/grpc-web", true),
+        ("application/connect+proto", true),
+        ("text/plain", false),
+    ];
+    for policy in [&["--slots", "32"][..], &["--stateless", "--slots", "32"]] {
+        for has_http1 in [true, false] {
+            run(async |sim| {
+                let fixture = Fixture::start(&sim, &[("n1", "eu"), ("n2", "us")]).await;
+                sim.network().set_latency("eu", "us", millis(40));
+                let function = fixture.function(policy).await;
+                let start = if has_http1 {
+                    Worker::start
+                } else {
+                    Worker::start_http2
+                };
+                let worker = start(&sim, "worker", "eu");
+                let sidecar =
+                    Sidecar::start_without_on_end(&fixture.cluster, &function, &worker, &[]);
+                sidecar.attached(1).await;
+                let version = || worker.received().pop().expect("a call").version;
+                for node in fixture.nodes.iter().rev().cycle().take(4) {
+                    let connection = fixture.client.connect(node).await;
+                    let id = connection.sum(&function.headers(&[]), 1).await.session();
+                    assert_eq!(version(), Version::HTTP_2);
+                    for (content_type, needs_http2) in types {
+                        let headers = function
+                            .headers(&[("nvcf-reqid", &id), ("content-type", content_type)]);
+                        let mut request = http::Request::post(SUM).header("host", "pontoon");
+                        for (name, value) in headers {
+                            request = request.header(name, value);
+                        }
+                        let request = request.body("\0\0\0\0\x011".into()).expect("valid headers");
+                        let stream = fixture
+                            .client
+                            .dial(node.address("client"))
+                            .await
+                            .expect("a connection");
+                        let response = http1::send(stream, request, Read::Body(1024)).await;
+                        assert_eq!(response.expect("a response").status(), 200);
+                        assert_eq!(
+                            version() == Version::HTTP_2,
+                            needs_http2 || !has_http1,
+                            "{content_type}"
+                        );
+                    }
+                    // A body of unknown length, over HTTP/2.
+                    let mut call = connection
+                        .start(ECHO, &function.headers(&[("content-type", "text/plain")]));
+                    assert!(call.exchange("hello").await.is_some());
+                    assert_eq!(version(), Version::HTTP_2);
+                }
+            });
+        }
+    }
 }
 
 async fn attach_http1(fixture: &Fixture, function: &Function, name: &str) {

@@ -6,13 +6,14 @@
 //! [`ordinary`] and [`crowds`] call unmodified third-party servers: with one client, and with many concurrent ones.
 //!
 //! [`early_responses`] and [`truncation`] test how the kernel closes connections, with the scripted workers of [`fixtures`].
-//! [`health_checks`] and [`routes`] need TLS, [`reattachment`] and [`canary`] child processes, and [`forward_proxies`] environment variables.
+//! [`health_checks`] and [`routes`] need TLS, [`reattachment`], [`canary`] and [`doubts`] child processes, and [`forward_proxies`] environment variables.
 //! [`rejections`] reads the exit code of a process, and [`forking`] needs servers with several processes.
 
 mod balancers;
 mod canary;
 mod crowds;
 mod descendants;
+mod doubts;
 mod early_responses;
 mod fixtures;
 mod forking;

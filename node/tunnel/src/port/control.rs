@@ -149,7 +149,7 @@ pub(super) struct Control<'a> {
     verifying: Option<JoinHandle<()>>,
     /// The sidecar reports that `/health` fails.
     is_unhealthy: bool,
-    /// Set once the sidecar has reported that, or a canary.
+    /// Set once the sidecar has reported that or a canary, or the worker has been in doubt.
     health: Option<Arc<WorkerHealth>>,
 }
 
@@ -350,7 +350,8 @@ impl<'a> Control<'a> {
 
     fn health(&mut self) -> Option<&WorkerHealth> {
         if self.health.is_none() {
-            self.health = self.port.health.worker(self.hello.worker);
+            let health = self.port.health.worker(self.hello.worker);
+            self.health = health.inspect(|health| health.set_supervision(self.hello.supervision));
         }
         self.health.as_deref()
     }
@@ -369,11 +370,16 @@ impl<'a> Control<'a> {
         clock::IdleTimer::new(self.heartbeat.timeout(self.grace()))
     }
 
-    fn send_ping(&self) {
+    fn send_ping(&mut self) {
         let has_quorum = self.port.directories.has_quorum(self.hello.region);
-        let stall = self.port.health.stall(self.hello.worker);
+        let (stall, failing) = self.port.health.doubts(self.hello.worker);
+        if stall.is_some() || failing.is_some() {
+            // The warning about the worker needs to know whether its sidecar restarts it.
+            self.health();
+        }
         let ping = Ping {
             stall,
+            failing,
             nonce: Heartbeat::nonce(self.began.elapsed()),
             no_quorum: !has_quorum,
             incarnation: self.port.incarnation(self.hello.region),

@@ -6,6 +6,7 @@ use super::links::Minimum;
 use super::sidecars::StreamId;
 use crate::timeouts;
 use crate::tunnel::WorkerRef;
+use pontoon_health::Supervision;
 use pontoon_health::floor;
 use pontoon_health::floor::{MIN_SIDECAR, UPGRADE_SIDECAR};
 use pontoon_proto::connect::ROUND_TRIP_MAX;
@@ -65,6 +66,7 @@ pub(super) struct AcceptedHello {
     pub(super) idle_links: Minimum,
     pub(super) grant: Grant,
     pub(super) recycling: Recycling,
+    pub(super) supervision: Supervision,
     /// Whether the worker passed its health check.
     pub(super) serving: bool,
     /// Its sidecar reports that it serves only after the first attempt to read its models.
@@ -331,6 +333,10 @@ pub(super) async fn accept_hello(
             Recycling::On
         } else {
             Recycling::Off
+        },
+        supervision: Supervision {
+            runs_command: hello.runs_command,
+            has_canary: hello.has_canary,
         },
         serving: !hello.not_serving && !awaits_models,
         awaits_models,

@@ -228,6 +228,7 @@ impl WorkerPort {
                 .is_ok();
         let order = OpenTunnel {
             idle_link: true,
+            prefers_http2: Some(false),
             ..OpenTunnel::default()
         };
         if is_needed

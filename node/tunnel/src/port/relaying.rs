@@ -316,9 +316,11 @@ impl WorkerPort {
             generation,
             binding,
         };
+        let is_grpc = order.grpc;
         let order = OpenTunnel {
             attempt: order.attempt,
             grpc: order.grpc,
+            prefers_http2: order.prefers_http2,
             resume: order.resume,
             ..session_order(&target, order.returning)
         };
@@ -349,7 +351,11 @@ impl WorkerPort {
             .host
             .as_ref()
             .map_or("", Authority::as_str);
-        let speaks = transport.protocol.map_or("", WorkerProtocol::label);
+        let speaks = match transport.protocol {
+            // A gRPC call needs only HTTP/2, so its node need not know whether the port has more.
+            Some(WorkerProtocol::Both) if is_grpc => WorkerProtocol::Http2.label(),
+            protocol => protocol.map_or("", WorkerProtocol::label),
+        };
         if (speaks, host) != (&request.speaks, &request.host) {
             let cause = format!("the worker uses {speaks:?}, for the host {host:?}");
             return Err((false, cause));

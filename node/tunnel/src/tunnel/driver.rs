@@ -27,7 +27,6 @@ use pontoon_net::http2::{CONNECTION_WINDOW, FRAME_MAX, STREAM_WINDOW};
 use pontoon_net::io::window::Window;
 use pontoon_net::link::Handle;
 use pontoon_net::on_wake::OnWake;
-use pontoon_proto::connect::WorkerProtocol;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -58,11 +57,7 @@ pub(crate) async fn handshake(
 ) -> Option<(Tunnel, BoxFuture<'static, Close>)> {
     transport.stream.settle();
     let state = TunnelState::new(number, destination, &transport, link);
-    let http2 = match kind {
-        CallKind::Grpc => true,
-        CallKind::Plain => state.protocol == Some(WorkerProtocol::Http2),
-        CallKind::Upgrade => false,
-    };
+    let http2 = kind.uses_http2(state.protocol);
     let io = Metered::new(Box::new(transport.stream), Arc::clone(&state.meter));
     let driver = |sender: &Arc<Sender>| Driver {
         state: Arc::clone(&state),

@@ -17,6 +17,7 @@ use pontoon_net::io::streams::Share;
 use pontoon_proto::connect::WorkerProtocol;
 use pontoon_proto::head;
 use pontoon_proto::trace::Trace;
+use pontoon_proto::worker::OpenTunnel;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
@@ -43,10 +44,31 @@ const PLAIN_CALLS_MAX: usize = 1_000;
 pub enum CallKind {
     /// A gRPC call: always HTTP/2.
     Grpc,
-    /// Any other exchange: the worker's protocol.
+    /// An exchange that may stream in both directions: HTTP/2 if the worker's port supports it.
+    Duplex,
+    /// Any other exchange: HTTP/1.1 if the worker's port supports it.
     Plain,
     /// An upgrade: always HTTP/1.1. It consumes the tunnel.
     Upgrade,
+}
+
+impl CallKind {
+    /// Whether such a call uses HTTP/2 with a worker of this protocol (K-CON-15).
+    pub(crate) fn uses_http2(self, protocol: Option<WorkerProtocol>) -> bool {
+        use WorkerProtocol::{Both, Http2};
+        match self {
+            Self::Grpc => true,
+            Self::Duplex => matches!(protocol, Some(Http2 | Both)),
+            Self::Plain => protocol == Some(Http2),
+            Self::Upgrade => false,
+        }
+    }
+
+    /// Sets the fields by which the sidecar chooses the worker's port, and the protocol of its TLS handshake.
+    pub(crate) fn describe(self, order: &mut OpenTunnel) {
+        order.grpc = self == Self::Grpc;
+        order.prefers_http2 = Some(self.uses_http2(Some(WorkerProtocol::Both)));
+    }
 }
 
 /// A running tunnel. It closes when the last clone is dropped and its calls have ended.
@@ -161,13 +183,7 @@ impl Tunnel {
 
     /// Whether the tunnel's protocol can carry this kind of call.
     pub(crate) fn supports(&self, kind: CallKind) -> bool {
-        match (&*self.sender, kind) {
-            (Sender::H2(_), CallKind::Plain) => {
-                matches!(self.state.protocol, None | Some(WorkerProtocol::Http2))
-            }
-            (Sender::H2(_), _) => kind == CallKind::Grpc,
-            (Sender::H1(_), _) => kind != CallKind::Grpc,
-        }
+        kind.uses_http2(self.state.protocol) == matches!(*self.sender, Sender::H2(_))
     }
 
     /// Whether its task runs on this core, so that a call need not wake another one.

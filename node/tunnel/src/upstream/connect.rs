@@ -31,17 +31,14 @@ impl Upstream {
     pub(super) async fn connect<F>(
         self: &Arc<Self>,
         (destination, kind): (Destination, CallKind),
-        order: OpenTunnel,
+        mut order: OpenTunnel,
         (reuse, reason, timeout): (Reuse, DialFor, Duration),
         dial: impl FnOnce(OpenTunnel) -> F + Send,
     ) -> Result<Tunnel, TunnelError>
     where
         F: Future<Output = Result<Transport, TunnelError>> + Send,
     {
-        let order = OpenTunnel {
-            grpc: kind == CallKind::Grpc,
-            ..order
-        };
+        kind.describe(&mut order);
         let dialing = self.pool.dialing(destination);
         let to = destination.worker_ref().ok_or(TunnelError::NotAttached)?;
         let worker = to.worker;

@@ -313,7 +313,7 @@ impl Upstream {
             .await;
         };
         // Such a tunnel has one call at a time, but of any client.
-        if kind == CallKind::Plain
+        if matches!(kind, CallKind::Plain | CallKind::Duplex)
             && matches!(tunnel.state.destination(), Destination::Stateless(..))
         {
             tunnel

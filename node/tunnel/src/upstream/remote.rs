@@ -94,7 +94,9 @@ impl ProtocolCache {
                 Some(known.unwrap_or(grpc)).filter(|known| known.protocol != WorkerProtocol::Http1)
             }
             // A gRPC-Web call to such a worker changes its tunnel, which a speculative call can't.
-            CallKind::Plain => known.filter(|known| known.protocol != WorkerProtocol::Http1AndGrpc),
+            CallKind::Duplex | CallKind::Plain => {
+                known.filter(|known| known.protocol != WorkerProtocol::Http1AndGrpc)
+            }
             CallKind::Upgrade => None,
         };
         assumed.filter(|assumed| assumed.can_speculate)
@@ -264,14 +266,21 @@ impl Upstream {
         } = self.protocols.assume(version, kind)?;
         let resumable = self.port.resumable(&mut order);
         order.attempt = u64::from_le_bytes(random::bytes()).max(1);
-        order.grpc = kind == CallKind::Grpc;
+        kind.describe(&mut order);
+        // The other node confirms only HTTP/2 for a gRPC call, so calls that prefer HTTP/1.1 must not use its tunnel.
+        let (confirmed, protocol) = match (kind, protocol) {
+            (CallKind::Grpc, WorkerProtocol::Http2 | WorkerProtocol::Both) => {
+                (WorkerProtocol::Http2, WorkerProtocol::Both)
+            }
+            _ => (protocol, protocol),
+        };
         let dialing = self.pool.dialing(destination);
         let distance = self.port.nodes.distance(node);
         let window = RelayWindow::over(distance);
         let request = RelayReach {
             envelope: None,
             order: order.encode_to_vec().into(),
-            speaks: protocol.label().to_owned(),
+            speaks: confirmed.label().to_owned(),
             host: host.as_ref().map_or(String::new(), Authority::to_string),
             window: window.frames(),
             streams_max: streams_max.map_or(u32::MAX, NonZeroU32::get),

@@ -131,7 +131,7 @@ impl TunnelSet {
 
     /// Returns the tunnel of a call that has ended, in [`Scope::Node`].
     pub(super) fn release(&self, kind: CallKind, tunnel: Tunnel) {
-        if kind != CallKind::Grpc && tunnel.supports(CallKind::Plain) && !tunnel.state.is_closed() {
+        if kind != CallKind::Grpc && tunnel.supports(kind) && !tunnel.state.is_closed() {
             self.tunnels.lock().exclusive.push(tunnel);
         }
     }
@@ -157,12 +157,21 @@ impl TunnelSet {
     }
 
     fn may_share(&self, kind: CallKind) -> bool {
-        kind == CallKind::Grpc || (kind == CallKind::Plain && self.scope == Scope::Connection)
+        match kind {
+            CallKind::Grpc => true,
+            CallKind::Duplex | CallKind::Plain => self.scope == Scope::Connection,
+            CallKind::Upgrade => false,
+        }
     }
 
     /// Whether a new tunnel for this call will probably be shared: the worker is not known to need HTTP/1.1.
     fn expects_shared(&self, kind: CallKind) -> bool {
-        self.may_share(kind) && (kind == CallKind::Grpc || self.tunnels.lock().exclusive.is_empty())
+        let is_exclusive = || {
+            let tunnels = self.tunnels.lock();
+            let mut all = tunnels.exclusive.iter().chain(&tunnels.shared);
+            all.any(|one| !kind.uses_http2(one.state.protocol))
+        };
+        self.may_share(kind) && (kind == CallKind::Grpc || !is_exclusive())
     }
 
     /// The positions of these tunnels in the order of preference: newest first, and in [`Scope::Node`] those of this core first.
@@ -231,7 +240,7 @@ impl TunnelSet {
         let exclusive = &mut self.tunnels.lock().exclusive;
         let found = self
             .by_preference(exclusive)
-            .find(|at| exclusive[*at].is_live());
+            .find(|at| exclusive[*at].supports(kind) && exclusive[*at].is_live());
         let Some(at) = found else {
             exclusive.retain(|tunnel| !tunnel.state.is_closed());
             return None;

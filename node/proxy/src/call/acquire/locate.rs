@@ -151,6 +151,27 @@ impl<J: SessionService> Lookup<'_, J> {
         }))
     }
 
+    /// Makes a call that names no session name the pinned one.
+    pub(super) fn name_pinned_session(&mut self) {
+        if self.head.session == Wanted::Any
+            && let Pinned::Session(id) = self.connection.pinned(&self.key, false)
+        {
+            self.head.session = Wanted::Named(id);
+        }
+    }
+
+    /// Whether the call would open a session that its connection's other calls don't share, or for which no slot is unused.
+    pub(super) fn would_take_a_needed_slot(&self) -> bool {
+        let opens = self.head.session == Wanted::Any
+            && !self.request.is_shared()
+            && match self.pinned() {
+                Pinned::Session(id) => !self.is_usable(id),
+                Pinned::Opening(_) => false,
+                Pinned::No => true,
+            };
+        opens && !(self.pins && self.cx.sessions.has_unused_slot(&self.request))
+    }
+
     /// Ends the first of the named sessions that belongs to the caller. A cookie jar may also name ended ones.
     async fn release(&self) -> Result<(), CallError> {
         let sessions = &self.cx.sessions;
@@ -168,6 +189,8 @@ impl<J: SessionService> Lookup<'_, J> {
                 released = if_found(sessions.release(*id, &request).await)?;
             }
             if released.is_some() {
+                // The client knows of this end, so its next call may open a session.
+                self.connection.with_pins(|pins| pins.ended(&self.key, *id));
                 return Ok(());
             }
         }

@@ -17,6 +17,8 @@ pub(super) mod wanted;
 use super::Call;
 use super::authenticate::Identity;
 use super::body::Body;
+use super::grpc_services::StandardMethod;
+use super::local::session_end;
 use super::models::{EligibleWorkers, resolve};
 use super::progress::Progress;
 use super::rewrite::headers;
@@ -27,10 +29,12 @@ use super::select::selection::Selection;
 use super::stop::{CallError, Reason, Stop};
 use crate::telemetry::access_log::AccessLog;
 use bytes::Bytes;
-use http::{HeaderValue, Response};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use http::{HeaderValue, Response, Version};
 use keepalive::Keepalive;
 use locate::{Backend, Located, Lookup};
 use pontoon_proto::fault::Fault;
+use pontoon_proto::head::Dialect;
 use pontoon_proto::head::{KEEPALIVE, NO_QUORUM, SESSION_SHARED, Wanted};
 use pontoon_scheduler::{CallRequest, Eligible, SessionHandle, SessionService};
 use pontoon_tunnel::{CallKind, timeouts};
@@ -78,6 +82,9 @@ pub(super) async fn acquire<J: SessionService>(
     if call.is_absorbed() {
         return Err(Box::pin(absorb(call, &mut lookup, terms, is_stateless, progress)).await);
     }
+    if !is_stateless && call.is_background_stream() && lookup.would_take_a_needed_slot() {
+        return Err(background_stream_without_slot().into());
+    }
     progress.log.admitted_at = Some(since);
     let request = &mut lookup.request;
     let located = if !is_stateless {
@@ -92,9 +99,7 @@ pub(super) async fn acquire<J: SessionService>(
             lookup.cookie_update(call.parts, located.as_ref().ok().map(|one| one.version));
         located
     } else if request.unslotted && request.kind == CallKind::Grpc {
-        Box::pin(stateless::assign_or_queue(call, request, body))
-            .await
-            .map_err(CallError::from)
+        Box::pin(stateless::assign_or_queue(call, request, body)).await
     } else if let Some(worker) = selection.chosen {
         match Box::pin(stateless::assign_chosen(call, request, body, worker)).await {
             Some(located) => located.map_err(CallError::from),
@@ -123,6 +128,12 @@ pub(super) async fn acquire<J: SessionService>(
     }))
 }
 
+/// The error for a library's own stream that would need a slot (C-HLT-3).
+fn background_stream_without_slot() -> CallError {
+    let reason = "this stream would need a slot of its own; use Health/Check instead";
+    CallError::because(Fault::NotSupported, Reason::Public(reason))
+}
+
 /// Limits a request to the workers that can serve it, and decides whether it takes a slot.
 fn apply<J: SessionService>(
     call: &Call<'_, J>,
@@ -133,10 +144,13 @@ fn apply<J: SessionService>(
 ) {
     // A stored object or a chosen worker has one version, so the weights don't apply.
     request.named |= matches!(narrowed.eligible, Eligible::Only(_) | Eligible::Exactly(_));
+    if request.kind == CallKind::Plain && prefers_http2(call, body) {
+        request.kind = CallKind::Duplex;
+    }
     request.unslotted = match request.kind {
         CallKind::Upgrade => false,
-        CallKind::Grpc => is_health_or_reflection(call.parts.uri.path()),
-        CallKind::Plain => {
+        CallKind::Grpc => StandardMethod::of(call.parts.uri.path()).is_some(),
+        CallKind::Plain | CallKind::Duplex => {
             narrowed.pull.is_some()
                 || call.is_probe && !body.exists
                 || (call.route.is_unslotted(body.exists)
@@ -155,6 +169,20 @@ fn apply<J: SessionService>(
         request.model = resolve::known_name(&call.cx.catalog.state(), &terms.versions, name);
     }
     request.eligible = narrowed.eligible.clone();
+}
+
+/// Whether a call that is not gRPC may need HTTP/2 (K-CON-15): gRPC-Web becomes gRPC, and the others may stream in both directions.
+fn prefers_http2<J: SessionService>(call: &Call<'_, J>, body: &Body) -> bool {
+    const CONNECT_STREAM: &[u8] = b"application/connect+";
+    let headers = &call.parts.headers;
+    let is_connect_stream = |content_type: &HeaderValue| {
+        let start = content_type.as_bytes().get(..CONNECT_STREAM.len());
+        start.is_some_and(|start| start.eq_ignore_ascii_case(CONNECT_STREAM))
+    };
+    call.head.dialect == Dialect::GrpcWeb
+        || body.exists
+            && (headers.get(CONTENT_TYPE).is_some_and(is_connect_stream)
+                || call.parts.version == Version::HTTP_2 && !headers.contains_key(CONTENT_LENGTH))
 }
 
 fn log_model<J: SessionService>(
@@ -183,18 +211,6 @@ fn log_model<J: SessionService>(
     });
 }
 
-/// Whether a path is a method of gRPC's health or reflection service. Tools call those beside the call that they need a slot for.
-fn is_health_or_reflection(path: &str) -> bool {
-    matches!(
-        path,
-        "/grpc.health.v1.Health/Check"
-            | "/grpc.health.v1.Health/List"
-            | "/grpc.health.v1.Health/Watch"
-            | "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
-            | "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
-    )
-}
-
 /// Opens, finds or ends a session without a call to its worker (C-ABS). The response has the session's id and cookie.
 async fn absorb<J: SessionService>(
     call: &Call<'_, J>,
@@ -209,6 +225,9 @@ async fn absorb<J: SessionService>(
         && !matches!(lookup.head.session, Wanted::Named(_))
         && keepalive.is_none_or(|kind| kind == Keepalive::Open);
     progress.log.admitted_at = may_open.then_some(lookup.request.began);
+    if session_end::is_requested(call.parts) {
+        lookup.name_pinned_session();
+    }
     let absorbed = match keepalive {
         _ if is_stateless => return Fault::NoSessions.into(),
         Some(keepalive) => lookup.keep_alive(keepalive).await,
@@ -222,6 +241,7 @@ async fn absorb<J: SessionService>(
             headers::for_client(headers, id);
             progress.set_cookies(call, headers, Some(id));
         }
+        Ok(None) if session_end::is_requested(call.parts) => return Stop::SessionEnded,
         Ok(None) => {}
         Err(error) => return explain_timeout(error, lookup).into(),
     }

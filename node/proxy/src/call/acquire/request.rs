@@ -28,6 +28,7 @@ pub(super) fn lookup<'a, J: SessionService>(
 ) -> Result<Lookup<'a, J>, Fault> {
     let catalog = call.cx.catalog.state();
     let version = call.version(caller)?;
+    call.head.poll_seconds?;
     request_head::authority(call.parts).map_err(|_| Fault::NotSupported)?;
     let mut head = Head {
         cookies: call.head.cookies.clone(),

@@ -10,15 +10,18 @@ pub(super) mod install;
 pub(super) mod mint;
 
 pub(super) mod probe;
+pub(super) mod session_end;
 
+use super::exchange::body::Sink;
 use super::exchange::h2_sink::Next;
+use super::select::host;
 use bytes::Bytes;
 use http::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HOST, HeaderValue, ORIGIN};
 use http::{HeaderMap, Method, Response, StatusCode, Version, request};
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::memory::Charge;
 use pontoon_proto::fault::{Code, Fault};
-use pontoon_proto::head::FUNCTION_ID;
+use pontoon_proto::head::{FUNCTION_ID, Head};
 use pontoon_proto::protocols::Protocols;
 
 use super::exchange::Exchange;
@@ -119,10 +122,13 @@ fn lacks_host(request: &request::Parts) -> bool {
         }
 }
 
-/// Whether a request is a `Watch` of the node's own health.
+/// Whether a request is a `Watch` of the node's own health. A library's has none of the application's headers, but it has the
+/// channel's host, which may name a function.
 pub(super) fn watches_health(request: &request::Parts) -> bool {
     let method = request.uri.path().strip_prefix(HEALTH_SERVICE);
-    method == Some("Watch") && !names_a_function(request)
+    method == Some("Watch")
+        && (!names_a_function(request)
+            || host::names_function(request) && Head::read(&request.headers).credential.is_err())
 }
 
 /// Reports the node's health until it drains or becomes unhealthy. That ends the call, so that the client goes elsewhere.
@@ -139,13 +145,13 @@ pub(super) async fn watch_health(
     let Ok(mut sink) = exchange.responder.begin(head, false) else {
         return;
     };
-    let mut say = async |message: &'static [u8]| {
+    let send = async |sink: &mut Sink, message: &'static [u8]| {
         let message = Bytes::from_static(message);
         poll_fn(|cx| Poll::Ready(sink.send(cx, message.clone(), Next::More, &Charge::default())))
             .await
     };
     if draining.stage() == Stage::Serving && !is_unhealthy() {
-        let _or_gone = say(SERVING).await;
+        let _or_gone = send(&mut sink, SERVING).await;
         let becomes_unhealthy = async {
             while !is_unhealthy() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
@@ -155,10 +161,10 @@ pub(super) async fn watch_health(
             () = becomes_unhealthy => {}
             () = draining.reached(Stage::Leaving) => {}
             () = leaving.cancelled() => {}
-            () = exchange.client_leaves() => return,
+            _ = poll_fn(|cx| sink.poll_reset(cx)) => return,
         }
     }
-    let _or_gone = say(NOT_SERVING).await;
+    let _or_gone = send(&mut sink, NOT_SERVING).await;
     let mut trailers = HeaderMap::new();
     let fault = match draining.stage() {
         Stage::Serving => Fault::DirectoryUnavailable,
@@ -180,11 +186,12 @@ fn names_a_function(request: &request::Parts) -> bool {
 
 /// The node's overall health. The requested service is ignored, because no part of a node fails independently.
 fn check(serving: bool) -> LocalResponse {
-    let mut response = Response::new(Bytes::from_static(if serving {
-        SERVING
-    } else {
-        NOT_SERVING
-    }));
+    grpc_message(if serving { SERVING } else { NOT_SERVING })
+}
+
+/// A successful gRPC response with one framed message.
+fn grpc_message(message: &'static [u8]) -> LocalResponse {
+    let mut response = Response::new(Bytes::from_static(message));
     response
         .headers_mut()
         .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));

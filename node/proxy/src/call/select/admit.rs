@@ -43,7 +43,6 @@ impl CallSettings {
     pub(crate) fn for_call(&self, head: &Head<'_>) -> Self {
         Self {
             interfaces: self.interfaces.clone(),
-            queue: self.queue,
             has_user_limits: self.has_user_limits,
             inactive: self.inactive.clone(),
             ..terms(self.function.clone(), self.versions.clone(), head)
@@ -133,16 +132,10 @@ pub(crate) fn admit_to_sessions(
             }
         }
     }
-    let of_versions = |versions: Vec<Arc<Version>>| {
-        let queue_ms = versions
-            .iter()
-            .map(|one| one.queue_ms.unwrap_or(one.wait_ms));
-        CallSettings {
-            interfaces: Interfaces::of(&versions),
-            has_user_limits: catalog.user_limits(caller.tenant).is_some(),
-            queue: Duration::from_millis(queue_ms.max().unwrap_or(0)),
-            ..terms(known.clone(), versions.into(), head)
-        }
+    let of_versions = |versions: Vec<Arc<Version>>| CallSettings {
+        interfaces: Interfaces::of(&versions),
+        has_user_limits: catalog.user_limits(caller.tenant).is_some(),
+        ..terms(known.clone(), versions.into(), head)
     };
     let inactive = Vec::from_iter(inactive.into_iter().map(of_versions));
     let terms = if active.is_empty() {
@@ -193,20 +186,34 @@ pub(crate) fn terms(
     let most = |limit: fn(&Version) -> u64| {
         Duration::from_millis(versions.iter().map(|v| limit(v)).max().unwrap_or(0))
     };
-    let wait = most(|version| version.wait_ms);
+    let wait = extended(most(|version| version.wait_ms), head);
+    let queue = extended(
+        most(|version| version.queue_ms.unwrap_or(version.wait_ms)),
+        head,
+    );
     let wait = head.timeout.map_or(wait, |timeout| timeout.min(wait));
     let window_max = most(|version| version.window_max_ms);
     CallSettings {
         function,
         window: head.window.map(|asked| asked.min(window_max)),
         wait,
-        queue: wait,
+        queue,
         timeout: head.timeout,
         pins: versions.iter().any(|version| version.pin != Pin::Never),
         versions,
         interfaces: Interfaces::default(),
         has_user_limits: false,
         inactive: None,
+    }
+}
+
+/// A version's `wait` or `queue`, with `nvcf-poll-seconds` (C-QUE-5). An operator who has set less than NVCF's 30 s wants calls to
+/// fail quickly, so that is kept.
+fn extended(time: Duration, head: &Head<'_>) -> Duration {
+    const NVCF_WAIT: Duration = Duration::from_secs(30);
+    match head.poll_seconds {
+        Ok(seconds) if time >= NVCF_WAIT => time.max(Duration::from_secs(seconds.into())),
+        _ => time,
     }
 }
 

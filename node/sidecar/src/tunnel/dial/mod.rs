@@ -64,6 +64,8 @@ pub(crate) struct TunnelRequest {
     pub(crate) support: Support,
     /// The tunnel is for gRPC calls.
     pub(crate) is_grpc: bool,
+    /// The node uses HTTP/2 if the port supports both versions.
+    pub(crate) prefers_http2: bool,
     /// The slot of the session; `None` if there is no session.
     pub(crate) slot: Option<u32>,
     /// The CONNECT begins a link.
@@ -89,10 +91,12 @@ impl TunnelRequest {
             urls: open.urls.clone(),
             protocol: match incarnation.settings.grpc_worker {
                 Some(_) => WorkerProtocol::Http1AndGrpc,
+                None if open.prefers_http2.is_some() => support.versions(),
                 None => support.protocol,
             },
             support,
             is_grpc: open.grpc,
+            prefers_http2: open.grpc || open.prefers_http2 == Some(true),
             slot: has_session.then_some(open.slot),
             is_link: open.idle_link || secret.is_some(),
             unslotted: open.unslotted,
@@ -103,7 +107,11 @@ impl TunnelRequest {
 
     /// Whether the node sends HTTP/2 on the tunnel; `None` if it may do either, as for an upgrade.
     fn is_http2(&self) -> Option<bool> {
-        (self.is_grpc || self.protocol != WorkerProtocol::Http2).then_some(self.is_grpc)
+        match self.protocol {
+            WorkerProtocol::Both => Some(self.prefers_http2),
+            WorkerProtocol::Http2 => self.is_grpc.then_some(true),
+            WorkerProtocol::Http1 | WorkerProtocol::Http1AndGrpc => Some(self.is_grpc),
+        }
     }
 
     pub(crate) fn session(&self) -> Option<RequestId> {
@@ -279,6 +287,9 @@ async fn dial_port(
     let (port, protocol) = match grpc_port {
         Some(port) if order.is_grpc => (port, WorkerProtocol::Http2),
         Some(_) => (&worker.target, WorkerProtocol::Http1),
+        None if order.protocol == WorkerProtocol::Both && !order.prefers_http2 => {
+            (&worker.target, WorkerProtocol::Http1)
+        }
         None => (&worker.target, worker.protocol()),
     };
     let identity = incarnation.identity();

@@ -76,7 +76,9 @@ pub(super) async fn splice(
     let silence = &detected.silence;
     let last_input = Mutex::new(None);
     let mut is_http2 = order.is_http2();
+    let is_upgraded = AtomicBool::new(false);
     let mut worker = InspectReader::new(worker, |data: &[u8]| {
+        incarnation.websockets.observe(&is_upgraded, data);
         counters.last_received.note();
         if let Some(is_http2) = is_http2.take_if(|_| !data.is_empty()) {
             detected.check_first_bytes(data, is_http2);
@@ -92,7 +94,10 @@ pub(super) async fn splice(
     let spliced = {
         let (from_node, mut to_node) = tokio::io::split(&mut node);
         let (from_worker, mut to_worker) = tokio::io::split(&mut worker);
-        let from_node = InspectReader::new(from_node, |_: &[u8]| {
+        let from_node = InspectReader::new(from_node, |data: &[u8]| {
+            if is_upgraded.load(Ordering::Relaxed) {
+                incarnation.websockets.observe(&is_upgraded, data);
+            }
             if silence.is_watching() {
                 *last_input.lock() = Some(clock::now());
             }
