@@ -314,12 +314,12 @@ pub async fn until(what: &str, holds: impl Fn() -> bool) -> CheckResult {
 
 async fn refused_once(target: Target) -> CheckResult {
     let tag = format!("refused-{}", uuid::Uuid::new_v4());
-    let call = target.ask("POST", "/refused").with("x-echo-refuse", "1");
+    let call = target.ask("POST", "/refused").grpc();
+    let call = call.with("x-echo-refuse", "1");
     let reply = ask(&target, &call.with("x-echo-tag", &tag)).await;
     let reply =
         reply.map_err(|error| format!("a call that was refused once is retried: {error}"))?;
-    same!(reply.status, 200, "a call that was refused once");
-    Ok(())
+    reply.report().map(drop)
 }
 
 async fn tunnel_lost_behind(target: Target) -> CheckResult {

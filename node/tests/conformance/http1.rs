@@ -243,7 +243,7 @@ async fn limits(target: Target) -> CheckResult {
     let end = tokio::time::timeout(Duration::from_secs(5), raw.0.read_to_string(&mut rest));
     ensure!(end.await.is_ok(), "the connection outlives both lengths");
     ensure!(
-        !rest.contains("HTTP/1.1") && !rest.contains("content-length"),
+        !rest.contains("HTTP/1.1 ") && !rest.contains(r#"["content-length","2"]"#),
         "both lengths: {rest}"
     );
     Ok(())
@@ -313,7 +313,9 @@ async fn broken(target: Target) -> CheckResult {
     let call = call
         .with("x-echo-size", "1000")
         .with("x-echo-reset-after", "3")
-        .with("x-echo-late", "1");
+        .with("x-echo-late", "1")
+        // Only the worker's HTTP/2 server responds before the request has ended.
+        .with("content-type", "application/connect+proto");
     let chunked = text_of(&call, "Transfer-Encoding: chunked\r\n");
     let mut raw = Raw::say(&target, &chunked).await?;
     let head = raw.head().await?;

@@ -10,6 +10,7 @@ use rustix::process::{Signal, geteuid};
 use std::fs;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
+use std::time::Duration;
 
 /// Starts a sidecar whose worker is a shell script. It needs no node before its worker is healthy.
 fn start(command: &mut Command, script: &str) -> Process {
@@ -156,14 +157,17 @@ fn k_end_2_worker_of_the_same_user_cannot_read_the_sidecars_environment_or_memor
 
 #[test]
 fn k_end_4_server_behind_a_start_script_has_time_to_exit() {
-    let server =
-        "trap 'sleep 0.5; echo saved; exit' TERM; echo ready 1; while :; do sleep 0.1; done";
+    let server = r"trap 'echo stopping \$\$' TERM; trap 'echo saved; kill \$!; exit' USR1
+        while :; do tail -f /dev/null & echo ready 1; wait; done";
     let sidecar = start(
         &mut Command::new(binary()),
         &format!("sh -c \"{server}\"; :"),
     );
     printed(&sidecar, "ready ");
     send(sidecar.pid(), Signal::TERM);
+    let server = printed(&sidecar, "stopping ")[0];
+    wait::emulate_delay(Duration::from_millis(500));
+    send(server, Signal::USR1);
     wait::until(TIMEOUT, "the sidecar exits", || sidecar.ended());
     assert!(sidecar.output().contains("saved\n"), "{}", sidecar.output());
 }

@@ -111,7 +111,7 @@ fn send_messages(stream: &mut TcpStream) -> std::io::Result<()> {
         b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n",
     )?;
     for _ in 0..1_000 {
-        std::thread::sleep(Duration::from_millis(200));
+        wait::emulate_delay(Duration::from_millis(200));
         stream.write_all(b"\x81\x02hi")?;
     }
     Ok(())
