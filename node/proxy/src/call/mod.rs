@@ -118,9 +118,10 @@ impl<J: SessionService> Call<'_, J> {
         self.head.absorb && matches!(self.parts.method, Method::POST | Method::DELETE)
     }
 
-    /// Whether it is a stream that a gRPC library may have opened by itself (C-HLT-3).
+    /// Whether it is a stream that a gRPC library may have opened by itself (C-HLT-3). Those have no deadline.
     fn is_background_stream(&self) -> bool {
         self.head.dialect == Dialect::Grpc
+            && self.head.timeout.is_none()
             && StandardMethod::of(self.parts.uri.path()) == Some(StandardMethod::Background)
     }
 

@@ -204,10 +204,6 @@ impl SessionService for Sessions {
         self.end(id, EndReason::Released).await
     }
 
-    fn has_unused_slot(&self, request: &CallRequest) -> bool {
-        self.has_unused_slot_elsewhere(request)
-    }
-
     fn is_dormant(&self, id: RequestId) -> bool {
         self.dormant_in(id).is_some()
     }

@@ -131,9 +131,6 @@ pub trait SessionService: Send + Sync + 'static {
         request: &CallRequest,
     ) -> impl Future<Output = Result<(), Fault>> + Send;
 
-    /// Whether an open would neither wait nor preempt a session, by the local replicas.
-    fn has_unused_slot(&self, request: &CallRequest) -> bool;
-
     /// Whether a session's worker is dormant, by the local replica.
     fn is_dormant(&self, id: RequestId) -> bool;
 

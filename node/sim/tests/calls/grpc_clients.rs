@@ -37,37 +37,28 @@ fn c_hlt_watch_of_the_node_lasts_until_it_drains() {
 }
 
 #[test]
-fn c_hlt_3_watch_opens_only_its_connections_session_in_an_unused_slot() {
-    run(async |sim| {
-        let fixture = Fixture::start(&sim, &ONE_NODE).await;
-        let (function, _sidecar) = fixture
-            .serve("sums", &["--slots", "1", "--window=0s"])
-            .await;
-        let headers = function.headers(&[]);
-        let first = fixture.connect(0).await;
-        let id = first.unary(WATCH, &headers, "0").await.session();
-        assert_eq!(first.sum(&headers, 1).await.session(), id);
-        drop(first);
-        sim.advance(secs(1)).await;
+fn c_hlt_3_watch_without_a_deadline_opens_no_session() {
+    for name in [&[][..], &[(NAME, "room")]] {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &ONE_NODE).await;
+            let (function, _sidecar) = fixture.serve("sums", &["--slots", "4"]).await;
+            let headers = function.headers(name);
+            let connection = fixture.connect(0).await;
+            // As a library does: at the start of its connection, and again after an end.
+            for _ in 0..2 {
+                let watch = connection.unary(WATCH, &headers, "0").await;
+                assert_eq!(watch.code, Code::Unimplemented);
+                assert_eq!(fixture.sessions().await.len(), 0);
 
-        // An open would preempt that session.
-        let second = fixture.connect(0).await;
-        assert_eq!(
-            second.unary(WATCH, &headers, "0").await.code,
-            Code::Unimplemented
-        );
-        let resumed = second.sum(&function.headers(&[("nvcf-reqid", &id)]), 1);
-        assert_eq!(resumed.await.sum(), 2);
-
-        let (unpinned, _sidecar) = fixture
-            .serve("unpinned", &["--slots", "4", "--pin", "never"])
-            .await;
-        let watch = second.unary(WATCH, &unpinned.headers(&[]), "0").await;
-        assert_eq!(
-            (watch.code, fixture.sessions().await.len()),
-            (Code::Unimplemented, 1)
-        );
-    });
+                let id = connection.sum(&headers, 1).await.session();
+                let by_id = function.headers(&[("nvcf-reqid", &id)]);
+                assert_eq!(connection.unary(WATCH, &by_id, "0").await.session(), id);
+                assert!(connection.unary(END, &by_id, "").await.is_ok());
+            }
+            let with_deadline = function.headers(&[("grpc-timeout", "10S")]);
+            assert!(connection.unary(WATCH, &with_deadline, "0").await.is_ok());
+        });
+    }
 }
 
 #[test]

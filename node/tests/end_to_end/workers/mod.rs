@@ -18,6 +18,7 @@ mod early_responses;
 mod fixtures;
 mod forking;
 mod forward_proxies;
+mod grpc_libraries;
 mod health_checks;
 mod ingress;
 mod last_bytes;

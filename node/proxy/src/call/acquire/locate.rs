@@ -160,16 +160,10 @@ impl<J: SessionService> Lookup<'_, J> {
         }
     }
 
-    /// Whether the call would open a session that its connection's other calls don't share, or for which no slot is unused.
-    pub(super) fn would_take_a_needed_slot(&self) -> bool {
-        let opens = self.head.session == Wanted::Any
-            && !self.request.is_shared()
-            && match self.pinned() {
-                Pinned::Session(id) => !self.is_usable(id),
-                Pinned::Opening(_) => false,
-                Pinned::No => true,
-            };
-        opens && !(self.pins && self.cx.sessions.has_unused_slot(&self.request))
+    /// Whether the call names a session by its id, or its connection is pinned to a live one.
+    pub(super) fn has_id_or_pin(&self) -> bool {
+        self.head.session != Wanted::Any
+            || matches!(self.pinned(), Pinned::Session(id) if self.is_usable(id))
     }
 
     /// Ends the first of the named sessions that belongs to the caller. A cookie jar may also name ended ones.

@@ -82,7 +82,8 @@ pub(super) async fn acquire<J: SessionService>(
     if call.is_absorbed() {
         return Err(Box::pin(absorb(call, &mut lookup, terms, is_stateless, progress)).await);
     }
-    if !is_stateless && call.is_background_stream() && lookup.would_take_a_needed_slot() {
+    // In a session, a library's stream would prevent idling, and would open the next one after its end.
+    if !is_stateless && call.is_background_stream() && !lookup.has_id_or_pin() {
         return Err(background_stream_without_slot().into());
     }
     progress.log.admitted_at = Some(since);
@@ -130,7 +131,7 @@ pub(super) async fn acquire<J: SessionService>(
 
 /// The error for a library's own stream that would need a slot (C-HLT-3).
 fn background_stream_without_slot() -> CallError {
-    let reason = "this stream would need a slot of its own; use Health/Check instead";
+    let reason = "this stream would hold a slot indefinitely; set a deadline, or use Health/Check";
     CallError::because(Fault::NotSupported, Reason::Public(reason))
 }
 

@@ -206,10 +206,6 @@ impl SessionService for Fake {
         None
     }
 
-    fn has_unused_slot(&self, _request: &CallRequest) -> bool {
-        true
-    }
-
     fn is_dormant(&self, _: RequestId) -> bool {
         false
     }

@@ -301,7 +301,7 @@ impl Sessions {
     }
 
     /// Whether an open could take an unused slot at a worker that it has not found releasing a session.
-    pub(in crate::session) fn has_unused_slot_elsewhere(&self, request: &CallRequest) -> bool {
+    pub(super) fn has_unused_slot_elsewhere(&self, request: &CallRequest) -> bool {
         self.sites(request)
             .iter()
             .any(|site| site.has_unused_slot_besides(&request.releasing))
