@@ -101,6 +101,11 @@ fn k_con_15_call_uses_http2_only_if_it_needs_it_or_the_port_has_nothing_else() {
                     let connection = fixture.client.connect(node).await;
                     let id = connection.sum(&function.headers(&[]), 1).await.session();
                     assert_eq!(version(), Version::HTTP_2);
+                    // A speculative tunnel moves to a direct link, which is idle after this connection.
+                    sim.advance(secs(2)).await;
+                    drop(connection);
+                    sim.advance(secs(2)).await;
+                    let connection = fixture.client.connect(node).await;
                     for (content_type, needs_http2) in types {
                         let headers = function
                             .headers(&[("nvcf-reqid", &id), ("content-type", content_type)]);

@@ -157,9 +157,10 @@ impl Keeper {
             }
         };
         state.delivery.lose();
-        // The first link of a speculative tunnel is a detour.
-        let is_detour = state.delivery.attempt.is_some() && handle.number() == 0;
-        if let Some(link) = link.filter(|_| !is_detour) {
+        // The first link of a speculative tunnel is a detour, and its gRPC call has only assumed that the worker has HTTP/1.1.
+        let is_unfit = state.delivery.attempt.is_some()
+            && (handle.number() == 0 || self.protocol == Some(WorkerProtocol::Both));
+        if let Some(link) = link.filter(|_| !is_unfit) {
             let link = WorkerLink {
                 link: *link,
                 protocol: self.protocol,
