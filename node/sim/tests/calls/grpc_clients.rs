@@ -2,7 +2,7 @@
 //! (C-QUE-5), and the end of a session (C-ABS-5).
 
 use crate::calls::support::{
-    BOTH_KINDS, Fixture, HOLD, NAME, NO_SESSION, NO_WORKER, ONE_NODE, assert_took,
+    BOTH_KINDS, Fixture, NAME, NO_SESSION, NO_WORKER, ONE_NODE, assert_took,
 };
 use pontoon_sim::{Cluster, ECHO, WATCH, run, secs};
 use std::pin::pin;
@@ -62,23 +62,18 @@ fn c_hlt_3_watch_without_a_deadline_opens_no_session() {
 }
 
 #[test]
-fn c_hlt_3_watches_take_no_slot_of_a_stateless_worker_and_fail_only_as_unimplemented() {
+fn c_hlt_3_watch_reaches_a_stateless_worker_only_with_a_deadline_and_fails_as_unimplemented() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
-        let (function, sidecar) = fixture
+        let (function, _sidecar) = fixture
             .serve("sums", &["--slots", "1", "--stateless"])
             .await;
         let connection = fixture.connect(0).await;
-        let held = function.headers(&[HOLD]);
-        let watches = Vec::from_iter((0..8).map(|_| connection.unary(WATCH, &held, "0")));
-        sim.advance(secs(5)).await;
-        assert!(connection.sum(&function.headers(&[]), 1).await.is_ok());
-        sidecar.worker.release();
-        let mut codes = Vec::new();
-        for watch in watches {
-            codes.push(watch.await.code);
-        }
-        assert_eq!(codes, [[Code::Ok; 4], [Code::Unimplemented; 4]].concat());
+        let of_library = connection.unary(WATCH, &function.headers(&[]), "0").await;
+        assert_eq!(of_library.code, Code::Unimplemented);
+        assert_took(of_library.elapsed, secs(0));
+        let with_deadline = function.headers(&[("grpc-timeout", "10S")]);
+        assert!(connection.unary(WATCH, &with_deadline, "0").await.is_ok());
 
         let stranger = [("function-id", "sums"), ("authorization", "Bearer unknown")];
         let rejected = connection.unary(WATCH, &stranger, "0").await;

@@ -82,9 +82,10 @@ pub(super) async fn acquire<J: SessionService>(
     if call.is_absorbed() {
         return Err(Box::pin(absorb(call, &mut lookup, terms, is_stateless, progress)).await);
     }
-    // In a session, a library's stream would prevent idling, and would open the next one after its end.
-    if !is_stateless && call.is_background_stream() && !lookup.has_id_or_pin() {
-        return Err(background_stream_without_slot().into());
+    // A library's stream would keep a session from idling, or let one of many stateless workers disable the connection (C-HLT-3).
+    if call.is_background_stream() && (is_stateless || !lookup.has_id_or_pin()) {
+        let reason = "this stream would last indefinitely; set a deadline, or use Health/Check";
+        return Err(CallError::because(Fault::NotSupported, Reason::Public(reason)).into());
     }
     progress.log.admitted_at = Some(since);
     let request = &mut lookup.request;
@@ -100,7 +101,9 @@ pub(super) async fn acquire<J: SessionService>(
             lookup.cookie_update(call.parts, located.as_ref().ok().map(|one| one.version));
         located
     } else if request.unslotted && request.kind == CallKind::Grpc {
-        Box::pin(stateless::assign_or_queue(call, request, body)).await
+        Box::pin(stateless::assign_or_queue(call, request, body))
+            .await
+            .map_err(CallError::from)
     } else if let Some(worker) = selection.chosen {
         match Box::pin(stateless::assign_chosen(call, request, body, worker)).await {
             Some(located) => located.map_err(CallError::from),
@@ -127,12 +130,6 @@ pub(super) async fn acquire<J: SessionService>(
         request: lookup.request,
         wanted: lookup.head.session,
     }))
-}
-
-/// The error for a library's own stream that would need a slot (C-HLT-3).
-fn background_stream_without_slot() -> CallError {
-    let reason = "this stream would hold a slot indefinitely; set a deadline, or use Health/Check";
-    CallError::because(Fault::NotSupported, Reason::Public(reason))
 }
 
 /// Limits a request to the workers that can serve it, and decides whether it takes a slot.

@@ -9,7 +9,6 @@ use crate::call::Call;
 use crate::call::body::Body;
 use crate::call::connection::Pinned;
 use crate::call::select::chosen;
-use crate::call::stop::CallError;
 use aws_lc_rs::digest::{SHA256, digest};
 use http::header::{HeaderMap, HeaderValue};
 use pontoon_net::random;
@@ -77,25 +76,21 @@ pub(super) async fn assign<J: SessionService>(
     })
 }
 
-/// As [`assign`] for a call without a slot. Streams may hold all tunnels for those indefinitely, so it then takes a slot,
-/// unless it is such a stream itself.
+/// As [`assign`] for a call without a slot. Streams may hold all tunnels for those indefinitely, so it then takes a slot.
 pub(super) async fn assign_or_queue<J: SessionService>(
     call: &Call<'_, J>,
     request: &mut CallRequest,
     body: &Body,
-) -> Result<Located<J::Handle>, CallError> {
+) -> Result<Located<J::Handle>, Fault> {
     let brief = CallRequest {
         deadline: request.began + pontoon_tunnel::timeouts::FIRST_TUNNEL,
         ..request.clone()
     };
     match assign(call, &brief, body).await {
         Err(Fault::NoWorkerInTime | Fault::RateExceeded) => request.unslotted = false,
-        result => return Ok(result?),
+        result => return result,
     }
-    if call.is_background_stream() {
-        return Err(super::background_stream_without_slot());
-    }
-    Ok(assign(call, request, body).await?)
+    assign(call, request, body).await
 }
 
 /// As [`assign`] at a chosen worker. `None` if another one has its name by now, because a restarted worker has a new id.

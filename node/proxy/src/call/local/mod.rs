@@ -126,9 +126,10 @@ fn lacks_host(request: &request::Parts) -> bool {
 /// channel's host, which may name a function.
 pub(super) fn watches_health(request: &request::Parts) -> bool {
     let method = request.uri.path().strip_prefix(HEALTH_SERVICE);
+    let is_of_library = |head: Head<'_>| head.credential.is_err() && head.timeout.is_none();
     method == Some("Watch")
         && (!names_a_function(request)
-            || host::names_function(request) && Head::read(&request.headers).credential.is_err())
+            || host::names_function(request) && is_of_library(Head::read(&request.headers)))
 }
 
 /// Reports the node's health until it drains or becomes unhealthy. That ends the call, so that the client goes elsewhere.
