@@ -70,6 +70,10 @@ impl Detected {
         let found = found.or((before.versions() == WorkerProtocol::Both).then_some(true));
         if found.is_none() {
             self.doubt();
+        } else if found == Some(false) {
+            tracing::info!(
+                "the worker's port rejects `OPTIONS /` in HTTP/1.1, so all calls use HTTP/2; if it has a list of allowed hosts, set --host"
+            );
         }
         found
     }
