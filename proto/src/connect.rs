@@ -25,6 +25,9 @@ pub const GRACE_DEFAULT: Duration = Duration::from_secs(9);
 /// Timeouts grow with the round trip between a sidecar and a node, up to this round trip.
 pub const ROUND_TRIP_MAX: Duration = Duration::from_secs(4);
 
+/// How long a sidecar holds a tunnel back for its session's restore, before it has the node ask again.
+pub const RESTORE_WAIT: Duration = Duration::from_secs(1);
+
 /// The maximum number of idle links between a sidecar and a node. Each costs about 1 KiB and a descriptor at both ends.
 pub const SPARES_MAX: u32 = 64;
 

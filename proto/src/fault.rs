@@ -139,6 +139,10 @@ pub enum Fault {
     MalformedUser,
     /// C-ERR-27.
     MalformedPollSeconds,
+    /// C-ERR-28.
+    NoSessionName,
+    /// C-ERR-29.
+    RestoreFailed,
 }
 
 /// Maximum `retry-after`, in seconds. Limits change, so a client should retry after an hour at the latest.
@@ -170,7 +174,7 @@ pub struct Row {
 
 impl Fault {
     /// Every kind of error, for tables and metrics; [`Fault::place`] gives an error's index.
-    pub const ALL: [Fault; 27] = [
+    pub const ALL: [Fault; 29] = [
         Fault::NoCredential,
         Fault::InvalidCredential,
         Fault::NotAuthorized,
@@ -198,6 +202,8 @@ impl Fault {
         Fault::NoTokensLeft { retry_after: 1 },
         Fault::MalformedUser,
         Fault::MalformedPollSeconds,
+        Fault::NoSessionName,
+        Fault::RestoreFailed,
     ];
 
     /// The index of this error in [`Fault::ALL`].
@@ -281,6 +287,18 @@ impl Fault {
                 Code::InvalidArgument,
                 Client,
                 "malformed_poll_seconds",
+            ),
+            Fault::NoSessionName => (
+                "this function saves its sessions, so each needs a name: send x-pontoon-session",
+                Code::InvalidArgument,
+                Client,
+                "no_session_name",
+            ),
+            Fault::RestoreFailed => (
+                "the session's state could not be restored",
+                Code::Unavailable,
+                Worker,
+                "restore_failed",
             ),
             Fault::MalformedUser => (
                 "malformed user",

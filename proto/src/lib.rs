@@ -58,3 +58,8 @@ pub const MODEL_LIST_BYTES_MAX: usize = 256 << 10;
 
 /// The maximum length of a model's name, in bytes.
 pub const MODEL_NAME_MAX: usize = 256;
+
+/// The key and the serial of a session's state, as its `--restore` and `--save` get them. Serials sort as their numbers do.
+pub fn state_texts(key: &[u8], serial: u64) -> [String; 2] {
+    [hex::encode(key), format!("{serial:016x}")]
+}

@@ -204,6 +204,9 @@ fn check_end(world: &World, id: RequestId, session: &Session, end: End, excuses:
         | EndReason::TimedOut
         | EndReason::NodeLost
         | EndReason::QueueFull
+        | EndReason::MaxAge
+        | EndReason::RestoreFailed
+        | EndReason::Discarded
         | EndReason::Operator => false,
     };
     if !is_valid {

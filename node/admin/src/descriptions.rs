@@ -18,6 +18,22 @@ pub(super) fn ended(ended: &Ended, lasted_ms: u64) -> String {
     format!("It ended {ago} ago, after {lasted}: {why}.")
 }
 
+/// Describes the result of a session's restore or save.
+pub(super) fn transfer(outcome: &str) -> &str {
+    match outcome {
+        "restored" => "its state was restored",
+        "restore_failed" => "nothing was saved, because its restore had failed",
+        "saved" => "its state was saved",
+        "saved_late" => "its state was saved late, after its name had stopped waiting",
+        "save_overdue" => {
+            "its name stopped waiting for the save, because the sidecar was unreachable for --grace"
+        }
+        "state_lost" => "its unsaved state was lost with its worker",
+        "discarded" => "its unsaved state was discarded by an operator",
+        other => other,
+    }
+}
+
 /// Describes why a tunnel closed.
 pub(super) fn tunnel(closed: &Closed) -> String {
     let mut text = match &*closed.reason {

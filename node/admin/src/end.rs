@@ -13,6 +13,8 @@ use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{KeyId, RequestId, TenantId, WorkerId};
 use pontoon_proto::peer::{CallInFlight, EndCallsRequest};
 use pontoon_raft::catalog::Catalog;
+use pontoon_raft::directory::command::EndReason;
+use pontoon_raft::directory::saves::Phase;
 use pontoon_raft::directory::{Directory, Session};
 use pontoon_raft::group::Group;
 use std::collections::BTreeSet;
@@ -109,11 +111,15 @@ impl Context {
         ];
         let selector = match fields.map(|field| !field.is_empty()) {
             [true, false, false, false] => match self.session_named(&request.request_id).await? {
+                id if request.discard => return self.discard(&caller, id, request.dry_run).await,
                 id if id.region().is_some() => {
                     return self.end_one(&caller, id, request.dry_run).await;
                 }
                 id => Selector::Call(id),
             },
+            _ if request.discard => {
+                return Err(Status::invalid_argument("discard needs only a request_id"));
+            }
             [false, true, false, false] => {
                 let id = parse("key_id", &request.key_id)?;
                 self.catalog()
@@ -174,27 +180,80 @@ impl Context {
             )));
         }
         if !dry_run {
-            let ended = (self.end)(id).await;
-            // Without a response, it may have ended.
-            if ended != Err(Fault::SessionNotFound) {
-                self.record(format!("end session {id}"), &id.to_string(), caller)
-                    .await;
-            }
-            ended.map_err(|fault| match fault {
-                Fault::SessionNotFound => {
-                    Status::not_found(format!("session {id} has just ended for another reason"))
-                }
-                Fault::DirectoryUnavailable => Status::unavailable(
-                    "the session's home group or its worker's sidecar did not respond, so the \
-                     session may or may not have ended: see `pontoon session show`, and retry",
-                ),
-                other => Status::internal(other.row().text),
-            })?;
+            self.end_as(caller, id, EndReason::Operator, "end").await?;
         }
         Ok(pb::EndSessionReply {
             session: Some(session),
             ended: !dry_run,
             ..Default::default()
+        })
+    }
+
+    /// Ends a session without saving it, or gives up the save of one that has ended (C-SAV-4).
+    async fn discard(
+        &self,
+        caller: &Caller,
+        id: RequestId,
+        dry_run: bool,
+    ) -> Result<pb::EndSessionReply, Status> {
+        let no_save = || {
+            Status::not_found(format!(
+                "session {id} has no unsaved state: `pontoon status` names the saves that fail"
+            ))
+        };
+        let group = id
+            .region()
+            .and_then(|region| self.cluster.region(region))
+            .ok_or_else(no_save)?;
+        let directory = group
+            .read(RESPONSE_TIMEOUT)
+            .await
+            .unwrap_or_else(|_| group.state());
+        let catalog = self.catalog();
+        let region = region_name(&catalog, directory.region());
+        let session = match (directory.session(id), directory.save(id)) {
+            (Some(session), _) if session.serial > 0 => {
+                view::session(&catalog, &region, &directory, session)
+            }
+            (_, Some(save)) if save.phase != Phase::Finished => {
+                view::ended_session(&region, id, save.reason)
+            }
+            _ => return Err(no_save()),
+        };
+        if !dry_run {
+            self.end_as(caller, id, EndReason::Discarded, "discard the state of")
+                .await?;
+        }
+        Ok(pb::EndSessionReply {
+            session: Some(session),
+            ended: !dry_run,
+            ..Default::default()
+        })
+    }
+
+    /// Ends one session, and records that in the audit log with this verb.
+    async fn end_as(
+        &self,
+        caller: &Caller,
+        id: RequestId,
+        reason: EndReason,
+        verb: &str,
+    ) -> Result<(), Status> {
+        let ended = (self.end)(id, reason).await;
+        // Without a response, it may have ended.
+        if ended != Err(Fault::SessionNotFound) {
+            self.record(format!("{verb} session {id}"), &id.to_string(), caller)
+                .await;
+        }
+        ended.map_err(|fault| match fault {
+            Fault::SessionNotFound => {
+                Status::not_found(format!("session {id} has just ended for another reason"))
+            }
+            Fault::DirectoryUnavailable => Status::unavailable(
+                "the session's home group or its worker's sidecar did not respond, so the \
+                 session may or may not have ended: see `pontoon session show`, and retry",
+            ),
+            other => Status::internal(other.row().text),
         })
     }
 
@@ -218,7 +277,7 @@ impl Context {
         if is_confirmed && !dry_run {
             let ids: Vec<RequestId> = selected.iter().map(|session| session.id).collect();
             let ended = stream::iter(ids)
-                .map(|id| (self.end)(id))
+                .map(|id| (self.end)(id, EndReason::Operator))
                 .buffer_unordered(CONCURRENT_MAX);
             let all = ended.fold(true, |all, ended| async move {
                 all && matches!(ended, Ok(()) | Err(Fault::SessionNotFound))

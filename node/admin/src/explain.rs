@@ -5,9 +5,10 @@ use super::{Context, GROUP_WAIT, descriptions, view};
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{KeyId, RequestId, TenantId, VersionId, WorkerId};
-use pontoon_proto::peer::{Closed, ClosesReply, ClosesRequest, Ended, Refused, Visit};
+use pontoon_proto::peer::{Closed, ClosesReply, ClosesRequest, Ended, Refused, Transfer, Visit};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::directory::command::Credential;
+use pontoon_raft::directory::{Directory, Session};
 use tonic::Status;
 
 /// Maximum number of events of each kind that one node reports.
@@ -52,6 +53,9 @@ impl Context {
                 .map(|host| host.name.clone())
                 .unwrap_or_default();
         }
+        if let Some(group) = id.region().and_then(|region| self.cluster.region(region)) {
+            add_state(&mut explanation, &group.state(), id);
+        }
         Ok(explanation)
     }
 
@@ -85,6 +89,8 @@ struct Known {
     tunnels: Vec<(String, Closed)>,
     refused: Vec<(String, Refused)>,
     ended: Option<Ended>,
+    /// The results of its restore and save, newest first.
+    transfers: Vec<Transfer>,
     unheard: Vec<String>,
 }
 
@@ -101,6 +107,9 @@ impl Known {
         self.tunnels.extend(of(node, tunnels));
         // All voters of the directory record the same end.
         self.ended = self.ended.take().or(answer.ended.into_iter().next());
+        if answer.transfers.len() > self.transfers.len() {
+            self.transfers = answer.transfers;
+        }
     }
 
     fn explain(
@@ -176,6 +185,13 @@ impl Known {
         };
         explanation.state = state.into();
         explanation.summary = summary;
+        if let Some(last) = self.transfers.first() {
+            explanation.session_key.clone_from(&last.key);
+            explanation.serial.clone_from(&last.serial);
+            if last.outcome != "restored" {
+                explanation.summary += &format!(" Then {}.", descriptions::transfer(&last.outcome));
+            }
+        }
         explanation.unheard = self.unheard;
         explanation
     }
@@ -268,6 +284,19 @@ impl Known {
             let text = format!("the session ended: {}", descriptions::why(&ended.reason));
             add(ended.ago_ms, "", "ended", "", &ended.reason, text);
         }
+        for Transfer {
+            outcome, ago_ms, ..
+        } in self.transfers.iter().rev()
+        {
+            add(
+                *ago_ms,
+                "",
+                "state",
+                "",
+                outcome,
+                descriptions::transfer(outcome).to_owned(),
+            );
+        }
         all.sort_by_key(|one| one.time_unix_ms);
         // Report a client's repeated attempts once.
         all.dedup_by(|next, one| {
@@ -281,6 +310,18 @@ impl Known {
         let came = self.visits.iter().map(|(_, visit)| visit.came_ms).max();
         let since = came.map(|came| came.saturating_sub(ended.ago_ms));
         ended.lasted_ms.max(since.unwrap_or(0))
+    }
+}
+
+/// Adds the key and the serial of a session on a version with `--saved`, and says whether its name waits.
+fn add_state(explanation: &mut pb::Explanation, directory: &Directory, id: RequestId) {
+    let live = directory.session(id).and_then(Session::state_id);
+    if let Some(state) = live.or_else(|| Some(directory.save(id)?.state)) {
+        [explanation.session_key, explanation.serial] = state.texts();
+    }
+    if directory.is_saving(id) {
+        explanation.summary +=
+            " Its name waits for its save; `pontoon status` shows one that fails.";
     }
 }
 

@@ -77,6 +77,7 @@ use pontoon_proto::admin::admin_server::AdminServer;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::RequestId;
 use pontoon_raft::cluster::Cluster;
+use pontoon_raft::directory::command::EndReason;
 use service::Service;
 
 use std::sync::atomic::AtomicU64;
@@ -115,8 +116,9 @@ static REFLECTION: LazyLock<Result<Routes, tonic_reflection::server::Error>> =
         Ok(Routes::new(builder().build_v1()?).add_service(builder().build_v1alpha()?))
     });
 
-/// Ends a session with the reason `Operator`. Completes when its sidecar has released it.
-pub type EndSession = Arc<dyn Fn(RequestId) -> BoxFuture<'static, Result<(), Fault>> + Send + Sync>;
+/// Ends a session, and completes when its sidecar has released it. `Discarded` also gives up the save of one that has ended.
+pub type EndSession =
+    Arc<dyn Fn(RequestId, EndReason) -> BoxFuture<'static, Result<(), Fault>> + Send + Sync>;
 
 /// The node's components and settings that the admin API uses.
 #[derive(Clone)]

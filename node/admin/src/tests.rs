@@ -58,7 +58,7 @@ impl World {
             cluster: cluster.clone(),
             peers,
             activity: Default::default(),
-            end: Arc::new(move |id| end(ending.clone(), id).boxed()),
+            end: Arc::new(move |id, reason| end(ending.clone(), id, reason).boxed()),
             end_calls: Arc::new(|_| Default::default()),
             key_uses: Arc::default(),
             closes: Arc::new(closed),
@@ -186,10 +186,9 @@ impl World {
     }
 }
 
-async fn end(cluster: Cluster, id: RequestId) -> Result<(), Fault> {
+async fn end(cluster: Cluster, id: RequestId, reason: EndReason) -> Result<(), Fault> {
     let group = id.region().and_then(|region| cluster.region(region));
     let group = group.ok_or(Fault::SessionNotFound)?;
-    let reason = EndReason::Operator;
     let ended = group.propose(Command::End { id, reason }, WITHIN).await;
     ended.map_err(|_| Fault::DirectoryUnavailable)?;
     Ok(())

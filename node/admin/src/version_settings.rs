@@ -82,6 +82,8 @@ pub(super) fn to_record(
         per_user: policy.per_user.filter(|limit| *limit > 0),
         retries: policy.retry(),
         no_ejection: !policy.eject(),
+        saved: policy.saved(),
+        max_age_ms: policy.max_age_ms(),
         ..base
     })
 }
@@ -112,6 +114,8 @@ pub(super) fn to_message(version: &Version) -> pb::VersionPolicy {
         per_user: Some(version.per_user.unwrap_or(0)),
         retry: Some(version.retries),
         eject: Some(!version.no_ejection),
+        saved: (!version.is_stateless()).then_some(version.saved),
+        max_age_ms: of_sessions(version.max_age_ms),
         models: match version.models.as_deref() {
             Some([]) => vec![AUTO.to_owned()],
             only => only.unwrap_or_default().to_vec(),

@@ -328,6 +328,18 @@ pub(super) fn subject<'a>(catalog: &'a Catalog, credential: &'a Credential) -> &
         .unwrap_or_default()
 }
 
+/// A worker's name, and the phrase that names its host.
+pub(super) fn machine(directory: &Directory, worker: &Worker) -> (String, String) {
+    let name = Some(worker.name.to_string()).filter(|name| !name.is_empty());
+    let host = directory
+        .sidecar_host(worker.id)
+        .filter(|host| !host.name.is_empty());
+    (
+        name.unwrap_or_else(|| worker.id.to_string()),
+        host.map_or_else(String::new, |host| format!(" on {}", host.name)),
+    )
+}
+
 /// An id in a peer's message as text; empty if there is none.
 pub(super) fn id_text(bytes: &[u8]) -> String {
     uuid::Uuid::from_slice(bytes).map_or_else(|_| String::new(), |id| id.to_string())

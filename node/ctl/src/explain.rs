@@ -45,6 +45,8 @@ fn text(output: Output, explanation: &pb::Explanation) -> String {
         "tenant": explanation.tenant,
         "subject": explanation.subject,
         "key_id": explanation.key_id,
+        "session_key": explanation.session_key,
+        "serial": explanation.serial,
     });
     let known =
         |field: &&str| !matches!(place[*field].as_str(), Some("")) && !place[*field].is_null();
@@ -60,6 +62,8 @@ fn text(output: Output, explanation: &pb::Explanation) -> String {
         "tenant",
         "subject",
         "key_id",
+        "session_key",
+        "serial",
     ];
     let fields: Vec<&str> = fields.into_iter().filter(known).collect();
     if !fields.is_empty() {

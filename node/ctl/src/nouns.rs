@@ -594,6 +594,10 @@ pub struct EndSessions {
     /// Tenant of --subject.
     #[arg(long, value_name = "NAME|UUID", conflicts_with_all = ["id", "key"])]
     pub tenant: Option<String>,
+    /// On a version with --saved: don't save the session's state, or give up a save that fails. The name's next session gets the
+    /// state that was saved before.
+    #[arg(long, conflicts_with_all = ["key", "subject"])]
+    pub discard: bool,
     /// Show the sessions and calls, but don't end them.
     #[arg(long)]
     pub dry_run: bool,

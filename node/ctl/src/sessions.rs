@@ -85,12 +85,14 @@ pub(super) async fn run(verb: SessionVerb) -> CommandResult {
 async fn end(options: EndSessions) -> CommandResult {
     let api = &options.api;
     let dry_run = options.dry_run;
+    let discard = options.discard;
     let mut client = client::connect_for_write(api).await?;
     let request = pb::EndSessionRequest {
         request_id: options.id.unwrap_or_default(),
         key_id: super::names::key(api, &mut client, options.key.unwrap_or_default()).await?,
         tenant: options.tenant.unwrap_or_default(),
         subject: options.subject.unwrap_or_default(),
+        discard,
         dry_run,
     };
     let reply = into_reply(api, client.end_session(request).await)?;
@@ -111,6 +113,8 @@ async fn end(options: EndSessions) -> CommandResult {
         reply.session_count, reply.call_count
     );
     match (&reply.session, dry_run) {
+        (Some(_), false) if discard => note("discarded this session's unsaved state"),
+        (Some(_), true) if discard => note_dry_run(dry_run, "discard this session's unsaved state"),
         (Some(_), _) => note_dry_run(dry_run, "end this session"),
         (None, true) => note_dry_run(dry_run, &format!("end {counts}")),
         (None, false) if !reply.unconfirmed_regions.is_empty() => {

@@ -134,6 +134,11 @@ settings! {
     /// How long an unreachable worker keeps its sessions and streams, 5s to 1h. A longer period also delays "not found" for a machine
     /// that has died.
     grace(grace_ms): Time(5_000, 3_600_000), All, "1m", MUTABLE;
+    /// Keep each named session's state across workers: sidecars restore it before the first call, and save it after the end. They
+    /// need --restore and --save, and every session needs a name.
+    saved(saved): Switch, Sessions, "off", FIXED;
+    /// End each new session this long after it has got its slot, even if it is in use. 0s is no limit.
+    max_age(max_age_ms): Time(0, WEEK_MS), Sessions, "0s", MUTABLE;
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

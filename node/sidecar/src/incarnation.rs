@@ -21,6 +21,7 @@ use super::control::quorum::Quorums;
 use super::control::status::Drains;
 use super::control::status::WorkerStatus;
 use super::options::Settings;
+use super::saves::Saves;
 use super::tunnel::handover::{Handover, Handovers, SessionTunnels};
 use super::tunnel::in_use::InUse;
 use super::tunnel::links::Links;
@@ -38,8 +39,8 @@ use pontoon_net::{clock, random, tasks};
 use pontoon_proto::id::{RequestId, WorkerId};
 use pontoon_proto::worker::sidecar_message::Message;
 use pontoon_proto::worker::{
-    EndSession, Forget, HeldSession, Inherited, OpenTunnel, SessionEnded, SidecarMessage,
-    Succession,
+    EndSession, Forget, HeldSession, Inherited, OpenTunnel, SessionEnded, SessionState,
+    SidecarMessage, Succession,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -70,6 +71,9 @@ pub(super) struct WorkerIncarnation {
     pub(super) process: Option<[u8; 32]>,
     pub(super) settings: Arc<Settings>,
     pub(super) counters: Arc<Counters>,
+    pub(super) saves: Arc<Saves>,
+    /// False between two runs, when the sidecar attaches only for its saves.
+    pub(super) has_worker: bool,
     /// The status that every control stream reports to its node.
     pub(super) status: watch::Sender<WorkerStatus>,
     /// The reasons for a drain, for `--on-drain`.
@@ -143,6 +147,8 @@ pub(super) enum Origin {
     Takeover(WorkerId),
     /// A random id.
     Fresh,
+    /// A random id, for a sidecar that only saves.
+    BetweenRuns,
 }
 
 /// The permission to open a tunnel for a session.
@@ -154,6 +160,8 @@ pub(super) struct Admitted {
     pub(super) handover: Option<Handover>,
     /// The speculative call that the tunnel carries, if any.
     pub(super) attempt: Option<Arc<Attempt>>,
+    /// The state to restore first.
+    pub(super) state: Option<Box<SessionState>>,
 }
 
 /// The state of an open session.
@@ -177,6 +185,7 @@ impl WorkerIncarnation {
     pub(super) fn new(
         settings: Arc<Settings>,
         counters: Arc<Counters>,
+        saves: Arc<Saves>,
         status: WorkerStatus,
         worker: Detected,
         process: Option<[u8; 32]>,
@@ -186,7 +195,7 @@ impl WorkerIncarnation {
         let (id, succession) = match origin {
             Origin::Start => (random_id, Succession::Seeking),
             Origin::Takeover(id) => (id, Succession::TakingOver),
-            Origin::Fresh => (random_id, Succession::Unspecified),
+            Origin::Fresh | Origin::BetweenRuns => (random_id, Succession::Unspecified),
         };
         let state = State {
             succession,
@@ -205,6 +214,8 @@ impl WorkerIncarnation {
             server_key: settings.worker.server_key.as_ref().map(ServerKey::current),
             settings,
             counters,
+            saves,
+            has_worker: origin != Origin::BetweenRuns,
             status: watch::Sender::new(status),
             drains: watch::Sender::default(),
             worker,
@@ -362,11 +373,11 @@ impl WorkerIncarnation {
             .collect()
     }
 
-    /// The number of sessions, including those that are being closed, plus the credits granted for stateless calls.
+    /// The number of sessions, including those that are being closed or saved, plus the credits granted for stateless calls.
     pub(super) fn sessions(&self) -> usize {
         let calls = self.callers.granted();
         let state = self.lock();
-        state.slots.len() + state.ending.len() + calls
+        state.slots.len() + state.ending.len() + calls + self.saves.table.borrow().releasing()
     }
 
     /// Whether the worker has a session, or a stateless call in flight.
@@ -397,7 +408,7 @@ impl WorkerIncarnation {
             index: open.binding_index,
         };
         let mut state = self.lock();
-        if state.ended || self.status.borrow().dead.is_some() {
+        if state.ended || !self.has_worker || self.status.borrow().dead.is_some() {
             return Err("the worker is dead");
         }
         if self.settings.recycle && state.first.is_some_and(|first| first != id) {
@@ -417,7 +428,8 @@ impl WorkerIncarnation {
         if let Some(evicted) = evicted {
             self.let_go(&mut state, evicted, Some(open.slot), "superseded");
         }
-        if is_new && self.settings.on_end.is_some() && !state.held.contains_key(&id) {
+        let is_released = self.settings.on_end.is_some() || self.saves.is_enabled();
+        if is_new && is_released && !state.held.contains_key(&id) {
             state.occupancy.waiting.insert(id);
         }
         let handover = state.handovers.of(open.slot);
@@ -438,6 +450,7 @@ impl WorkerIncarnation {
             abort,
             handover,
             attempt,
+            state: open.state.clone().map(Box::new),
         }))
     }
 
@@ -508,11 +521,13 @@ impl WorkerIncarnation {
     }
 
     /// Ends a session. The token is cancelled once its tunnels are closed; `None` when there was no such session.
-    fn end(self: &Arc<Self>, id: RequestId, reason: &str) -> Option<CancellationToken> {
+    pub(super) fn end(self: &Arc<Self>, id: RequestId, reason: &str) -> Option<CancellationToken> {
         let mut state = self.lock();
         let slot = state.slots.end(id);
         if slot.is_some() || state.held.contains_key(&id) {
             self.let_go(&mut state, id, slot, reason);
+        } else {
+            self.saves.end(id, reason);
         }
         state.ending.get(&id).cloned()
     }
@@ -574,7 +589,10 @@ impl WorkerIncarnation {
     /// Closes a session's tunnels, and reports its end to the worker.
     fn let_go(self: &Arc<Self>, state: &mut State, id: RequestId, slot: Option<u32>, reason: &str) {
         let held = state.held.remove(&id).unwrap_or_default();
-        let is_lost = reason == WORKER_LOST;
+        self.saves.set_process(id, held.process);
+        self.saves.end(id, reason);
+        // A save must not wait for a client.
+        let is_lost = reason == WORKER_LOST && !self.saves.is_enabled();
         let finishes = !is_lost && held.tunnels.cut(GIVEN_AWAY.contains(&reason));
         let done = CancellationToken::new();
         state.ending.insert(id, done.clone());
@@ -584,7 +602,9 @@ impl WorkerIncarnation {
             state.handovers.begin(slot, finishes, closed.clone(), now);
         }
         // The worker knows nothing of a session that was still waiting.
-        let needs_release = self.settings.on_end.is_some() && !state.occupancy.waiting.remove(&id);
+        let has_started = !state.occupancy.waiting.remove(&id);
+        let is_saved_first = self.saves.is_enabled() && !self.settings.recycle;
+        let needs_release = self.settings.on_end.is_some() && has_started && !is_saved_first;
         state.occupancy.releasing += usize::from(needs_release);
         let incarnation = Arc::clone(self);
         let reason = reason.to_owned();
@@ -598,6 +618,9 @@ impl WorkerIncarnation {
             held.tunnels.closed().await;
             incarnation.counters.sessions_ended.add();
             closed.cancel();
+            if is_saved_first {
+                incarnation.saves.release(|one| one == id);
+            }
             if needs_release {
                 incarnation.release(id, &reason).await;
             }
@@ -642,8 +665,9 @@ mod tests {
             ..WorkerStatus::default()
         };
         Arc::new(WorkerIncarnation::new(
-            settings,
+            Arc::clone(&settings),
             Arc::default(),
+            Saves::new(settings),
             status,
             probe.found().clone(),
             None,

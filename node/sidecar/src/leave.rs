@@ -27,7 +27,7 @@ const UNDRAIN_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 
 /// Waits for the drain to begin and then to end: no sessions are left, or the timeout has passed. If a successor could take over,
 /// only sessions with a client connection count.
-pub(crate) async fn run(incarnation: &WorkerIncarnation, drain: &mut Draining) {
+pub(crate) async fn run(incarnation: &Arc<WorkerIncarnation>, drain: &mut Draining) {
     drain.reached(Stage::Draining).await;
     let deadline = incarnation.drain_deadline();
     let keeps_sessions = expects_successor(incarnation);
@@ -39,7 +39,9 @@ pub(crate) async fn run(incarnation: &WorkerIncarnation, drain: &mut Draining) {
     let mut was_draining = None;
     loop {
         let now = clock::now();
-        let mut is_needed = now + LAST_PHASE < deadline && is_needed(incarnation, keeps_sessions);
+        let mut is_needed = now + LAST_PHASE < deadline
+            && !incarnation.saves.is_enabled()
+            && is_needed(incarnation, keeps_sessions);
         if was_draining == Some(true) {
             let delay = || {
                 UNDRAIN_DELAY.0
@@ -53,6 +55,12 @@ pub(crate) async fn run(incarnation: &WorkerIncarnation, drain: &mut Draining) {
         }
         if was_draining.replace(!is_needed) != Some(!is_needed) {
             set_draining(incarnation, !is_needed, keeps_sessions);
+        }
+        if incarnation.saves.is_enabled() {
+            // Their users move to other workers, with their state.
+            let ids = Vec::from_iter(incarnation.lock().held.keys().copied());
+            ids.into_iter()
+                .for_each(|id| drop(incarnation.end(id, "worker_lost")));
         }
         let connected = incarnation.contact().connected_sessions;
         if is_needed || connected.map_or_else(|| incarnation.sessions() > 0, |count| count > 0) {

@@ -8,11 +8,13 @@
 //! | [`control`] | keeps it attached to nodes |
 //! | [`tunnel`] | dials and resumes the tunnels that nodes request, and fences slots |
 //! | [`stateless`] | grants the credits of versions without sessions |
+//! | [`saves`] | restores and saves the state of sessions |
 //! | [`leave`] | drains it after SIGTERM, and lets a stopping worker finish its calls |
 //! | [`transport`] | makes all connections to nodes; [`check`] tests them for the operator |
 //!
 //! Open tunnels outlive the control streams: a sidecar that has lost all nodes keeps forwarding.
 
+mod between_runs;
 pub mod check;
 mod control;
 mod credentials;
@@ -20,6 +22,7 @@ mod incarnation;
 mod leave;
 mod ops;
 pub mod options;
+mod saves;
 mod service;
 mod state_file;
 mod stateless;
@@ -49,6 +52,7 @@ use pontoon_net::metrics::{Counter, Gauge};
 use pontoon_net::{clock, socket, tasks};
 use pontoon_proto::id::WorkerId;
 use pontoon_proto::worker::refused::Reason;
+use saves::Saves;
 use tokio_util::task::TaskTracker;
 use worker::child::Child;
 use worker::health::{LastReceived, Probe, WorkerState};
@@ -235,14 +239,32 @@ pub async fn serve(settings: Settings, mut drain: Draining) -> Result<(), Stop> 
             ops::serve(listener, state),
         );
     }
-    let mut child = Child::new(&settings.command);
+    let saves = Saves::new(Arc::clone(&settings));
+    let mut child = Child::new(&settings.command, Arc::clone(&saves.current_directory));
     let finishing = TaskTracker::new();
-    let served = run_incarnations(
-        &settings, &counters, &mut child, &mut drain, &attached, &finishing,
-    )
-    .await;
-    finishing.close();
-    finishing.wait().await;
+    let mut stopping = drain.clone();
+    let limit_saves = async {
+        stopping.reached(Stage::Draining).await;
+        clock::within(settings.drain_timeout, stopping.reached(Stage::Stopped)).await;
+        saves.out_of_time.cancel();
+        std::future::pending().await
+    };
+    let run = async {
+        let served = run_incarnations(
+            &settings, &counters, &saves, &mut child, &mut drain, &attached, &finishing,
+        )
+        .await;
+        finishing.close();
+        finishing.wait().await;
+        if served.is_ok() && !settings.recycle {
+            saves.finished().await;
+        }
+        served
+    };
+    let served = tokio::select! {
+        served = run => served,
+        never = limit_saves => never,
+    };
     child.stop().await;
     served
 }
@@ -251,25 +273,41 @@ pub async fn serve(settings: Settings, mut drain: Draining) -> Result<(), Stop> 
 async fn run_incarnations(
     settings: &Arc<Settings>,
     counters: &Arc<Counters>,
+    saves: &Arc<Saves>,
     child: &mut Child,
     drain: &mut Draining,
     attached: &watch::Sender<usize>,
     finishing: &TaskTracker,
 ) -> Result<(), Stop> {
     let mut probe = settings.health_probe(counters.last_received.clone());
-    let mut selector = NodeSelector::new(&settings.region, &settings.nodes);
-    selector.learn(known_nodes::load(settings));
+    let first_selector = || {
+        let mut selector = NodeSelector::new(&settings.region, &settings.nodes);
+        selector.learn(known_nodes::load(settings));
+        selector
+    };
+    let mut selector = first_selector();
+    let mut is_drained = false;
     // The health of a worker that is still running after its id was dropped.
     let mut survivor = None;
     let mut origin = Origin::Start;
     let mut was_attached = false;
     let mut fresh_starts = FreshStarts::default();
     loop {
+        // A predecessor that overlapped with this sidecar may have left sessions since.
+        let inherits = origin == Origin::Start || saves.is_enabled() && survivor.is_none();
+        if inherits && saves.inherit().await {
+            between_runs::stop_and_save(saves, counters, &mut is_drained, first_selector, async {})
+                .await;
+        }
         let serving = match survivor {
             Some(serving) => serving,
             None => tokio::select! {
                 biased;
-                () = drain.reached(Stage::Draining) => return Ok(()),
+                () = drain.reached(Stage::Draining) => {
+                    // The sessions of an earlier sidecar wait for a healthy worker, and stay for the next sidecar.
+                    saves.out_of_time.cancel();
+                    return Ok(());
+                }
                 serving = start_worker(child, &mut probe, settings) => serving?,
             },
         };
@@ -282,11 +320,13 @@ async fn run_incarnations(
             counters.incarnations.add();
         }
         let identity = &probe.found().identity;
+        saves.identify_worker(identity.fingerprint());
         let allows_takeover = settings.sends_fingerprint
             && (!identity.layout().needs_record() || process_record::prepare(settings));
         let incarnation = Arc::new(WorkerIncarnation::new(
             Arc::clone(settings),
             Arc::clone(counters),
+            Arc::clone(saves),
             status,
             probe.found().clone(),
             identity.fingerprint().filter(|_| allows_takeover),
@@ -294,9 +334,28 @@ async fn run_incarnations(
         ));
         let attachment = Attachment::new(selector, attached.clone(), was_attached);
         let began = clock::now();
+        incarnation
+            .drains
+            .send_modify(|drains| drains.operator = is_drained);
         let ended = live(&incarnation, &mut probe, child, drain, &attachment).await;
+        // An operator's drain concerns the machine, which `--recycle` gives a new id for each session (K-DRN-1).
+        is_drained = settings.recycle && incarnation.drains.borrow().operator;
         selector = attachment.successor(settings);
         attached.send_replace(0);
+        if settings.recycle && saves.len() > 0 && !matches!(ended, IncarnationEnd::Rejected(_)) {
+            let stop = async {
+                incarnation.end_all().await;
+                child.stop().await;
+            };
+            between_runs::stop_and_save(
+                saves,
+                counters,
+                &mut is_drained,
+                || attachment.successor(settings),
+                stop,
+            )
+            .await;
+        }
         if matches!(ended, IncarnationEnd::Detached) {
             let pause = fresh_starts.pause(clock::now() - began);
             if !pause.is_zero() {
@@ -453,6 +512,17 @@ async fn live(
         () = incarnation.spent.cancelled() => (IncarnationEnd::Died, "its session has ended".to_owned()),
         () = leave::run(incarnation, &mut leaving) => (IncarnationEnd::Left, pontoon_proto::sentences::STOPPING.to_owned()),
     };
+    if incarnation.saves.is_enabled() {
+        // No restore may begin after this.
+        incarnation.lock().ended = true;
+        if matches!(
+            ended,
+            IncarnationEnd::Stopped | IncarnationEnd::Died | IncarnationEnd::Hung
+        ) {
+            incarnation.saves.lose(|_, _| true);
+        }
+        incarnation.saves.end_all();
+    }
     let is_leaving = matches!(ended, IncarnationEnd::Left);
     let stopped = is_leaving && incarnation.status.borrow().keeps_sessions;
     incarnation.status.send_modify(|status| {

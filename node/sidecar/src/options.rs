@@ -4,6 +4,7 @@ use super::Stop;
 use super::credentials::{ServerKey, read_key, read_token};
 use super::transport::Transport;
 use super::worker::health::{Check, LastReceived, Probe};
+use super::worker::shell::{Runner, Shell};
 use super::worker::target::Target;
 use http::uri::Authority;
 use pontoon_net::discovery::address::Address;
@@ -164,9 +165,16 @@ pub struct Options {
         help_heading = "Sessions and shutdown"
     )]
     pub on_end: Option<String>,
-    /// Restart the worker after each session, so that each has a process of its own; one session at a time
+    /// Restart the worker after each session, so that each has a process and a TMPDIR of its own; one session at a time
     #[arg(long, requires = "command", help_heading = "Sessions and shutdown")]
     pub recycle: bool,
+    /// Shell command that loads a session's state before its first call, on a version with --saved. It gets PONTOON_SESSION_ID,
+    /// PONTOON_SESSION_KEY and PONTOON_SESSION_SERIAL, and with --recycle the run's TMPDIR. If it fails, the session ends
+    #[arg(long, value_name = "COMMAND", requires = "save", value_parser = clap::builder::NonEmptyStringValueParser::new(), help_heading = "Sessions and shutdown")]
+    pub restore: Option<String>,
+    /// Shell command that stores a session's state after its end, with the same variables. It is repeated until it succeeds
+    #[arg(long, value_name = "COMMAND", requires = "restore", value_parser = clap::builder::NonEmptyStringValueParser::new(), help_heading = "Sessions and shutdown")]
+    pub save: Option<String>,
     /// URL that receives a POST of {"worker_id", "reason"} when the worker begins to drain, and a DELETE when
     /// it is undrained
     #[arg(
@@ -175,7 +183,7 @@ pub struct Options {
         help_heading = "Sessions and shutdown"
     )]
     pub on_drain: Option<String>,
-    /// Timeout for sessions to end after SIGTERM, and for calls after the worker has closed its port; the remaining ones are aborted
+    /// Timeout for sessions to end after SIGTERM, or with --save for their saves, and for calls after the worker has closed its port; the remaining ones are aborted
     #[arg(long, value_name = "DURATION", default_value = "300s", value_parser = duration::or_seconds, help_heading = "Sessions and shutdown")]
     pub drain_timeout: Duration,
     /// Exit immediately when standard input closes, for example when the parent process dies
@@ -284,6 +292,19 @@ pub struct Settings {
     pub command: Vec<OsString>,
     /// Whether each session gets a worker process of its own.
     pub recycle: bool,
+    /// Set if the sidecar restores and saves its sessions.
+    pub saves: Option<SaveCommands>,
+}
+
+/// `--restore` and `--save`.
+#[derive(Clone, Debug)]
+pub struct SaveCommands {
+    /// Loads a session's state.
+    pub restore: String,
+    /// Stores it.
+    pub save: String,
+    /// Runs them.
+    pub runner: Arc<dyn Runner>,
 }
 
 impl Options {
@@ -293,9 +314,11 @@ impl Options {
     ///
     /// Exit code 64, and one line with the option and its allowed values.
     pub fn settings(self) -> Result<Settings, Stop> {
-        if cfg!(windows) && (!self.command.is_empty() || self.canary.is_some()) {
+        if cfg!(windows)
+            && (!self.command.is_empty() || self.canary.is_some() || self.save.is_some())
+        {
             return Err(usage(
-                "`-- COMMAND` and --canary are not supported on Windows: omit them and start the server yourself, or run the Linux sidecar in WSL",
+                "`-- COMMAND`, --canary and --save are not supported on Windows: omit them and start the server yourself, or run the Linux sidecar in WSL",
             ));
         }
         if let Some(host) = &self.host
@@ -389,6 +412,20 @@ impl Options {
         if let Some(ops) = &self.ops {
             address("--ops", ops)?;
         }
+        let state_directory = state_directory();
+        if self.save.is_some() && state_directory.is_none() && !pontoon_net::host::is_simulated() {
+            return Err(usage(
+                "--save needs a state directory for unsaved sessions: set STATE_DIRECTORY or HOME",
+            ));
+        }
+        let saves = self
+            .restore
+            .zip(self.save)
+            .map(|(restore, save)| SaveCommands {
+                restore,
+                save,
+                runner: Arc::new(Shell),
+            });
         let key_file = self.worker_key_file;
         let key = match (&key_file, token) {
             (None, Some(token)) => Secret(token.key),
@@ -401,9 +438,10 @@ impl Options {
             host: self.host,
             transport: Arc::new(transport),
             nodes,
-            state_directory: state_directory(),
-            // The worker can't outlive the sidecar if it is its child process, or with `--recycle`.
-            sends_fingerprint: self.command.is_empty() && !self.recycle,
+            state_directory,
+            // The worker can't outlive the sidecar if it is its child process, or with `--recycle`. Saved sessions move instead.
+            sends_fingerprint: self.command.is_empty() && !self.recycle && saves.is_none(),
+            saves,
             region,
             version,
             slots: if self.recycle {
@@ -636,6 +674,8 @@ pub(crate) mod tests {
             dead_after: Duration::from_secs(300),
             canary: None,
             on_end: None,
+            restore: None,
+            save: None,
             on_drain: None,
             ops: None,
             dns: Vec::new(),

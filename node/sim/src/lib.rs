@@ -18,6 +18,7 @@ mod network;
 mod node;
 mod sidecar;
 mod sim;
+mod storage;
 mod websocket;
 mod websocket_echo;
 mod worker;
@@ -33,6 +34,7 @@ pub use network::{Cut, Firewall, Network, TcpConnection, Traffic};
 pub use node::{ADMIN_TOKEN, Node, WrapTransport};
 pub use sidecar::Sidecar;
 pub use sim::{Sim, run, simulate};
+pub use storage::{Commands, Run, Storage};
 pub use websocket::WebSocket;
 pub use worker::{Condition, ECHO, Lifetime, Received, SUM, WATCH, Worker};
 

@@ -8,8 +8,10 @@ use crate::machine::{Exit, Process};
 use crate::worker::Worker;
 use clap::Parser;
 use pontoon_sidecar::Options;
+use pontoon_sidecar::worker::shell::Runner;
 use serde_json::Value;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 const OPS_PORT: u16 = 9090;
 
@@ -70,6 +72,21 @@ impl Sidecar {
         worker: &Worker,
         flags: &[&str],
     ) -> Sidecar {
+        Sidecar::start_with_runner(cluster, function, worker, flags, None)
+    }
+
+    /// `runner` replaces the shell of `--restore` and `--save`.
+    pub(crate) fn start_with_runner(
+        cluster: &Cluster,
+        function: &Function,
+        worker: &Worker,
+        flags: &[&str],
+        runner: Option<Arc<dyn Runner>>,
+    ) -> Sidecar {
+        let state_directory = cluster
+            .sim()
+            .directory()
+            .join(format!("{}.state", worker.name));
         let key_file = cluster
             .sim()
             .directory()
@@ -109,7 +126,11 @@ impl Sidecar {
             let served = async {
                 let is_check = options.check;
                 let any_node = options.any_node;
-                let settings = options.settings()?;
+                let mut settings = options.settings()?;
+                if let Some((saves, runner)) = settings.saves.as_mut().zip(runner) {
+                    saves.runner = runner;
+                    settings.state_directory = Some(state_directory);
+                }
                 if is_check {
                     pontoon_sidecar::check::run(&settings, any_node, |line| {
                         tracing::info!("{line}")

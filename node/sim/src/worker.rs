@@ -235,6 +235,16 @@ impl Worker {
         self.state.lock().restart_time = time;
     }
 
+    pub(crate) fn edit_sum<T>(&self, session: &str, edit: impl FnOnce(&mut i64) -> T) -> T {
+        edit(
+            self.state
+                .lock()
+                .sums
+                .entry(session.to_owned())
+                .or_default(),
+        )
+    }
+
     /// The number of calls in flight.
     pub fn in_flight(&self) -> usize {
         self.state.lock().in_flight

@@ -74,6 +74,7 @@ impl Replicas {
             slots: found.slots,
             stateless: found.is_stateless(),
             is_openai: found.is_openai(),
+            is_saved: found.saved,
             key: key.id,
             key_valid,
             key_expired: !key_valid && !key.revoked,

@@ -29,7 +29,6 @@ use pontoon_scheduler::{Balancer, Limiter, Sessions};
 use pontoon_tunnel::{Identity, Metrics, Upstream, WorkerPort};
 
 use pontoon_raft::cluster::Cluster;
-use pontoon_raft::directory::command::EndReason;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -313,9 +312,9 @@ impl Parts {
             cluster: self.cluster.clone(),
             peers: self.peers.clone(),
             activity: self.activity.clone(),
-            end: Arc::new(move |id| {
+            end: Arc::new(move |id, reason| {
                 let sessions = sessions.clone();
-                async move { sessions.end(id, EndReason::Operator).await }.boxed()
+                async move { sessions.end_for_operator(id, reason).await }.boxed()
             }),
             key_uses: self.counters.key_uses.clone(),
             closes,

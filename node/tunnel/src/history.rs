@@ -11,6 +11,7 @@ use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{FunctionId, RequestId, TenantId, VersionId, WorkerId};
 use pontoon_proto::peer as pb;
 use pontoon_raft::directory::command::{Account, Binding, EndReason, Name};
+use pontoon_raft::directory::saves::{StateId, Transfer};
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -45,6 +46,7 @@ pub struct History {
     sidecars: Ring<Closed>,
     past_connections: Ring<PastConnection>,
     ends: Ring<End>,
+    transfers: Ring<(RequestId, Transfer, Arc<StateId>)>,
     rejected: Ring<RejectedCall>,
     recently_ended: Ring<RequestId>,
 }
@@ -128,6 +130,7 @@ impl Default for History {
             sidecars: Ring::new(OTHERS_MAX),
             past_connections: Ring::new(KEPT_MAX),
             ends: Ring::new(KEPT_MAX),
+            transfers: Ring::new(KEPT_MAX),
             rejected: Ring::new(OTHERS_MAX),
             recently_ended: Ring::new(KEPT),
         }
@@ -202,6 +205,11 @@ impl History {
         self.ends.push(end);
     }
 
+    /// The restore or the save of a session has a result.
+    pub fn transfer(&self, id: RequestId, outcome: Transfer, state: Arc<StateId>) {
+        self.transfers.push((id, outcome, state));
+    }
+
     /// A call that named this session or belonged to it was rejected.
     pub fn refused(&self, id: RequestId, client: IpAddr, fault: Fault) {
         self.rejected.push(RejectedCall { id, client, fault });
@@ -229,6 +237,19 @@ impl History {
             let visits = &self.past_connections;
             reply.visits = visits.newest(limit, |one| is(one.target.id), PastConnection::to_proto);
             reply.ended = self.ends.newest(limit, |one| is(one.id), End::to_proto);
+            reply.transfers = self.transfers.newest(
+                limit,
+                |(id, ..)| is(*id),
+                |(_, outcome, state), ago_ms| {
+                    let [key, serial] = state.texts();
+                    pb::Transfer {
+                        outcome: outcome.label().to_owned(),
+                        key,
+                        serial,
+                        ago_ms,
+                    }
+                },
+            );
             let rejected = &self.rejected;
             reply.refused = rejected.newest(limit, |one| is(one.id), RejectedCall::to_proto);
         }

@@ -904,6 +904,12 @@ pub struct Explanation {
     /// The host name of the worker's machine, while the directory has the worker.
     #[prost(string, tag = "18")]
     pub worker_host: ::prost::alloc::string::String,
+    /// On a version with `saved`: the PONTOON_SESSION_KEY of its commands.
+    #[prost(string, tag = "19")]
+    pub session_key: ::prost::alloc::string::String,
+    /// On a version with `saved`: the PONTOON_SESSION_SERIAL of its commands.
+    #[prost(string, tag = "20")]
+    pub serial: ::prost::alloc::string::String,
 }
 /// One event in the history of a session.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -914,7 +920,7 @@ pub struct Happening {
     /// The node that recorded the event; empty for decisions of the session's group.
     #[prost(string, tag = "2")]
     pub node: ::prost::alloc::string::String,
-    /// entered, left, tunnel, refused, ended
+    /// entered, left, tunnel, refused, ended, state
     #[prost(string, tag = "3")]
     pub what: ::prost::alloc::string::String,
     /// The client's IP address.
@@ -945,6 +951,9 @@ pub struct EndSessionRequest {
     /// The subject, with `tenant`.
     #[prost(string, tag = "5")]
     pub subject: ::prost::alloc::string::String,
+    /// With `request_id`, on a version with `saved`: don't save the session's state, or give up a save that has not succeeded.
+    #[prost(bool, tag = "6")]
+    pub discard: bool,
 }
 /// A call in flight.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1725,6 +1734,13 @@ pub struct VersionPolicy {
     /// of its own. The default is true, unless `private` or `session_key` is given.
     #[prost(bool, optional, tag = "22")]
     pub shared_names: ::core::option::Option<bool>,
+    /// Sidecars restore each session's state before its first call, and save it after its end. Every session needs a name. It can't
+    /// be changed, and a function's active versions must agree on it.
+    #[prost(bool, optional, tag = "23")]
+    pub saved: ::core::option::Option<bool>,
+    /// A new session ends this long after it has got its slot, in milliseconds. 0 is no limit.
+    #[prost(uint64, optional, tag = "24")]
+    pub max_age_ms: ::core::option::Option<u64>,
 }
 /// A revision of a function.
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]

@@ -1039,6 +1039,25 @@ pub struct ClosesReply {
     /// The rejected calls of the requested session.
     #[prost(message, repeated, tag = "4")]
     pub refused: ::prost::alloc::vec::Vec<Refused>,
+    /// The restore and the save of the requested session.
+    #[prost(message, repeated, tag = "5")]
+    pub transfers: ::prost::alloc::vec::Vec<Transfer>,
+}
+/// The result of a session's restore or save.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Transfer {
+    /// A label from a closed list.
+    #[prost(string, tag = "1")]
+    pub outcome: ::prost::alloc::string::String,
+    /// PONTOON_SESSION_KEY.
+    #[prost(string, tag = "2")]
+    pub key: ::prost::alloc::string::String,
+    /// PONTOON_SESSION_SERIAL.
+    #[prost(string, tag = "3")]
+    pub serial: ::prost::alloc::string::String,
+    /// The time since then, in milliseconds.
+    #[prost(uint64, tag = "4")]
+    pub ago_ms: u64,
 }
 /// A tunnel, or without a request id the control stream of a sidecar.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1544,6 +1563,10 @@ pub mod pass_reply {
         Busy = 5,
         /// The worker is still releasing an earlier session.
         Releasing = 6,
+        /// The session's restore has not finished.
+        Restoring = 7,
+        /// The session's restore has failed.
+        RestoreFailed = 8,
     }
     impl Outcome {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -1559,6 +1582,8 @@ pub mod pass_reply {
                 Self::DialFailed => "OUTCOME_DIAL_FAILED",
                 Self::Busy => "OUTCOME_BUSY",
                 Self::Releasing => "OUTCOME_RELEASING",
+                Self::Restoring => "OUTCOME_RESTORING",
+                Self::RestoreFailed => "OUTCOME_RESTORE_FAILED",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1571,6 +1596,8 @@ pub mod pass_reply {
                 "OUTCOME_DIAL_FAILED" => Some(Self::DialFailed),
                 "OUTCOME_BUSY" => Some(Self::Busy),
                 "OUTCOME_RELEASING" => Some(Self::Releasing),
+                "OUTCOME_RESTORING" => Some(Self::Restoring),
+                "OUTCOME_RESTORE_FAILED" => Some(Self::RestoreFailed),
                 _ => None,
             }
         }

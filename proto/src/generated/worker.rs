@@ -29,7 +29,7 @@ pub struct SidecarMessage {
     /// The kind of message.
     #[prost(
         oneof = "sidecar_message::Message",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
     )]
     pub message: ::core::option::Option<sidecar_message::Message>,
 }
@@ -71,7 +71,114 @@ pub mod sidecar_message {
         /// The worker's models, whenever they have changed. Only after a welcome with `lists_models`.
         #[prost(message, tag = "11")]
         Models(super::Models),
+        /// The progress of --restore and --save, whenever it has changed.
+        #[prost(message, tag = "12")]
+        Saves(super::Saves),
     }
+}
+/// The state of a session on a version with `--saved`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SessionState {
+    /// The session's id.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// PONTOON_SESSION_KEY, 32 bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// PONTOON_SESSION_SERIAL.
+    #[prost(uint64, tag = "3")]
+    pub serial: u64,
+    /// The session's name, for display.
+    #[prost(string, tag = "4")]
+    pub name: ::prost::alloc::string::String,
+    /// Its latest step.
+    #[prost(enumeration = "session_state::Step", tag = "5")]
+    pub step: i32,
+}
+/// Nested message and enum types in `SessionState`.
+pub mod session_state {
+    /// The steps that a sidecar reports.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+    #[repr(i32)]
+    pub enum Step {
+        /// Not set, as in an OpenTunnel.
+        Unspecified = 0,
+        /// The restore has succeeded.
+        Restored = 1,
+        /// The restore has failed, so the session has ended.
+        RestoreFailed = 2,
+        /// The session has ended, and its save has not succeeded yet.
+        Unsaved = 3,
+        /// The save has succeeded.
+        Saved = 4,
+        /// The state has died with its worker.
+        Lost = 5,
+        /// An operator has given the save up.
+        Discarded = 6,
+        /// The session has ended, and was never restored here.
+        Unneeded = 7,
+    }
+    impl Step {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "STEP_UNSPECIFIED",
+                Self::Restored => "STEP_RESTORED",
+                Self::RestoreFailed => "STEP_RESTORE_FAILED",
+                Self::Unsaved => "STEP_UNSAVED",
+                Self::Saved => "STEP_SAVED",
+                Self::Lost => "STEP_LOST",
+                Self::Discarded => "STEP_DISCARDED",
+                Self::Unneeded => "STEP_UNNEEDED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "STEP_UNSPECIFIED" => Some(Self::Unspecified),
+                "STEP_RESTORED" => Some(Self::Restored),
+                "STEP_RESTORE_FAILED" => Some(Self::RestoreFailed),
+                "STEP_UNSAVED" => Some(Self::Unsaved),
+                "STEP_SAVED" => Some(Self::Saved),
+                "STEP_LOST" => Some(Self::Lost),
+                "STEP_DISCARDED" => Some(Self::Discarded),
+                "STEP_UNNEEDED" => Some(Self::Unneeded),
+                _ => None,
+            }
+        }
+    }
+}
+/// A sidecar's report on its restores and saves. It also responds with one to each `EndSession`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Saves {
+    /// All sessions with STEP_UNSAVED, and the other steps since the last report of this stream.
+    #[prost(message, repeated, tag = "1")]
+    pub sessions: ::prost::alloc::vec::Vec<SessionState>,
+    /// All commands that fail, or have run for over a minute.
+    #[prost(message, repeated, tag = "2")]
+    pub troubles: ::prost::alloc::vec::Vec<Trouble>,
+}
+/// A command that an operator should look at.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Trouble {
+    /// The session's id.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// The session's name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The command is --save, and not --restore.
+    #[prost(bool, tag = "3")]
+    pub is_save: bool,
+    /// It has failed; otherwise it is slow.
+    #[prost(bool, tag = "4")]
+    pub has_failed: bool,
+    /// The end of its output.
+    #[prost(string, tag = "5")]
+    pub output: ::prost::alloc::string::String,
 }
 /// The result of the worker's `GET /v1/models`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -173,6 +280,12 @@ pub struct Hello {
     /// The sidecar has --canary.
     #[prost(bool, tag = "31")]
     pub has_canary: bool,
+    /// Set if the sidecar has --restore and --save: a random number that stays the same for all workers of its process.
+    #[prost(fixed64, tag = "32")]
+    pub saver: u64,
+    /// An operator has drained this worker, or the one that --recycle has replaced by it.
+    #[prost(bool, tag = "33")]
+    pub is_drained: bool,
 }
 /// A session that occupies one of the sidecar's slots.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -264,6 +377,12 @@ pub struct DialFailed {
     /// With `busy`: the worker has no room until `--on-end` has finished for an earlier session. The request may be repeated.
     #[prost(bool, tag = "6")]
     pub releasing: bool,
+    /// With `busy`: the session's restore has not finished. The request may be repeated.
+    #[prost(bool, tag = "7")]
+    pub restoring: bool,
+    /// The session's restore has failed.
+    #[prost(bool, tag = "8")]
+    pub restore_failed: bool,
 }
 /// Reports that the worker has died, which ends its sessions.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -406,6 +525,9 @@ pub struct Welcome {
     /// The worker's version has the API `openai`, so its list may identify the server.
     #[prost(bool, tag = "17")]
     pub is_openai: bool,
+    /// The worker's version has `--saved`.
+    #[prost(bool, tag = "18")]
+    pub is_saved: bool,
 }
 /// The bindings of a worker, by a linearizable read after its takeover.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -572,6 +694,9 @@ pub struct OpenTunnel {
     /// such a port as HTTP/2.
     #[prost(bool, optional, tag = "22")]
     pub prefers_http2: ::core::option::Option<bool>,
+    /// The state to restore first. Set on a version with `--saved`, until the directory knows that it is restored.
+    #[prost(message, optional, tag = "23")]
+    pub state: ::core::option::Option<SessionState>,
 }
 /// Identifies an open whose data was sent before the sidecar confirmed it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -2,13 +2,13 @@
 
 use super::rows::Rows;
 use super::unserved::forget_command;
-use super::{CallFacts, FunctionStatus, state};
+use super::{CallFacts, FunctionStatus, saves, state};
+use crate::view;
 use pontoon_findings::Kind;
 use pontoon_health::{Problem, Restart, Suspect, Trouble};
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::FunctionId;
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::directory::worker::Worker;
 
 const RESTART_WORKER: &str =
     "if a server hangs, restart it; `pontoon sidecar --canary` does that by itself";
@@ -51,21 +51,24 @@ impl CallFacts {
             warnings.extend(directory.workers().filter_map(|worker| {
                 let problem = self.problems.get(&worker.id)?;
                 let trouble = problem.trouble(self.is_hung(worker, problem))?;
-                let host = directory
-                    .sidecar_host(worker.id)
-                    .map_or("", |host| &host.name);
                 let function = &catalog.qualified_name(catalog.function(worker.function)?.id);
                 let suspect = self.suspects.get(&worker.id).cloned();
-                Some(of_worker(worker, host, function, trouble, problem, suspect))
+                Some(of_worker(
+                    view::machine(directory, worker),
+                    function,
+                    trouble,
+                    problem,
+                    suspect,
+                ))
             }));
+            warnings.extend(saves::warnings(catalog, directory));
         }
         warnings
     }
 }
 
 fn of_worker(
-    worker: &Worker,
-    host: &str,
+    (name, place): (String, String),
     function: &str,
     trouble: Trouble,
     problem: &Problem,
@@ -90,13 +93,6 @@ fn of_worker(
         Trouble::Failing => "see the worker's log and its GPU",
     };
     let suspect = suspect.filter(|_| matches!(trouble, Trouble::Ejected | Trouble::Failing));
-    let place = if host.is_empty() {
-        String::new()
-    } else {
-        format!(" on {host}")
-    };
-    let name = Some(worker.name.to_string()).filter(|name| !name.is_empty());
-    let name = name.unwrap_or_else(|| worker.id.to_string());
     pb::Warning {
         what: format!(
             "worker {name} of function {function}{place} {state}: {problem}{}",

@@ -16,6 +16,7 @@ mod node;
 mod probes;
 mod rejected_sidecars;
 mod rows;
+mod saves;
 mod services;
 mod settings;
 mod state;

@@ -150,3 +150,27 @@ pub fn unix_listener_user(path: &Path) -> Option<u32> {
 pub fn unix_peer_user(stream: &UnixStream) -> Option<u32> {
     Some(stream.peer_cred().ok()?.uid())
 }
+
+/// Whether a file is a directory of this process's user. The metadata must not be that of a link's target.
+pub fn is_own_directory(file: &Metadata) -> bool {
+    file.is_dir() && Some(std::os::unix::fs::MetadataExt::uid(file)) == own_user()
+}
+
+/// Gives a directory's owner all rights to it, and others none.
+pub fn make_private(directory: &Path) -> io::Result<()> {
+    std::fs::set_permissions(
+        directory,
+        std::os::unix::fs::PermissionsExt::from_mode(0o700),
+    )
+}
+
+/// Writes all modified data of a file's filesystem to its disk.
+pub fn sync_filesystem(file: &File) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    return Ok(rustix::fs::syncfs(file)?);
+    #[cfg(not(target_os = "linux"))]
+    {
+        rustix::fs::sync();
+        file.sync_all()
+    }
+}

@@ -182,3 +182,18 @@ pub fn unix_listener_user(_path: &Path) -> Option<u32> {
 pub fn unix_peer_user(_stream: &UnixStream) -> Option<u32> {
     None
 }
+
+/// Whether a file is a directory. The user's profile has none of other users.
+pub fn is_own_directory(file: &Metadata) -> bool {
+    file.is_dir()
+}
+
+/// Does nothing, because a directory inherits the permissions of the user's profile.
+pub fn make_private(_directory: &Path) -> io::Result<()> {
+    Ok(())
+}
+
+/// Only administrators may flush a volume.
+pub fn sync_filesystem(_file: &File) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}

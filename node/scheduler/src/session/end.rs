@@ -72,6 +72,27 @@ impl Sessions {
         Ok(())
     }
 
+    /// As [`Self::end`]. With `Discarded`, it also gives up the save of a session that has ended (C-SAV-4).
+    ///
+    /// # Errors
+    ///
+    /// `SessionNotFound` if there is nothing to end or to give up. `DirectoryUnavailable` if the result is unknown.
+    pub async fn end_for_operator(&self, id: RequestId, reason: EndReason) -> Result<(), Fault> {
+        match self.end(id, reason).await {
+            // A dormant session has ended for another reason by now.
+            Ok(()) | Err(Fault::SessionNotFound) if reason == EndReason::Discarded => {}
+            result => return result,
+        }
+        let group = self.home(id, clock::now() + timeouts::GROUP).await?;
+        let proposed = group
+            .propose(Command::DiscardSave { id }, timeouts::GROUP)
+            .await;
+        match proposed.map_err(|_| Fault::DirectoryUnavailable)?.reply {
+            Reply::Done => Ok(()),
+            _ => Err(Fault::SessionNotFound),
+        }
+    }
+
     /// Returns when no node admits a resume of an ended session: its sidecar has confirmed the end, or the heartbeat of every
     /// node that missed the end is stale. Also returns if the session is live or unknown, or its worker is lost.
     pub(super) async fn await_final_end(&self, id: RequestId, deadline: Instant) {

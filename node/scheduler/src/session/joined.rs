@@ -49,7 +49,9 @@ fn needs_own_tunnel(purpose: Purpose) -> bool {
 
 fn decide(error: TunnelError, purpose: Purpose) -> Redial {
     match error {
-        TunnelError::Outage => Redial::Immediately,
+        // The sidecar has waited for the restore, and waits again.
+        TunnelError::Outage | TunnelError::Restoring => Redial::Immediately,
+        TunnelError::RestoreFailed => Redial::Never(Fault::RestoreFailed),
         _ if needs_own_tunnel(purpose) => Redial::Never(Fault::WorkerLost),
         TunnelError::Full => Redial::Never(Fault::RateExceeded),
         TunnelError::Http1Only => Redial::Never(Fault::WorkerSpeaksHttp1),

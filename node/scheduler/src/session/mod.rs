@@ -204,6 +204,20 @@ impl SessionService for Sessions {
         self.end(id, EndReason::Released).await
     }
 
+    fn is_restoring(&self, id: RequestId) -> bool {
+        let group = id.region().and_then(|region| self.0.cluster.region(region));
+        group.is_some_and(|group| {
+            group
+                .state()
+                .session(id)
+                .is_some_and(|one| one.serial > 0 && !one.is_restored)
+        })
+    }
+
+    fn awaits_save(&self, request: &CallRequest) -> bool {
+        self.name_awaits_save(request)
+    }
+
     fn is_dormant(&self, id: RequestId) -> bool {
         self.dormant_in(id).is_some()
     }

@@ -42,6 +42,7 @@ use plan::RetryReason;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{NodeBoot, RegionId, RequestId, VersionId};
+use pontoon_raft::catalog::command::VersionState;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::EnvelopeKey;
 use pontoon_raft::group::Group;
@@ -114,6 +115,13 @@ impl Sessions {
                 Err(Fault::NoWorkerInTime) if !request.left().is_zero() && self.is_dormant(id) => {
                     sleep(SHARED_PAUSE).await
                 }
+                // The call waits as for a busy worker.
+                Err(Fault::NoWorkerInTime)
+                    if self.is_restoring(id) && clock::now() < request.latest_deadline() =>
+                {
+                    request.deadline = request.latest_deadline();
+                    sleep(SHARED_PAUSE).await
+                }
                 // It has ended meanwhile.
                 Err(Fault::SessionNotFound)
                     if !request.left().is_zero() && !self.relation(id, request).is_denied() =>
@@ -178,6 +186,14 @@ impl Sessions {
         if let Some((id, true)) = self.find_shared(request) {
             return Ok(Found::Shared(id));
         }
+        if request.name.is_none()
+            && request
+                .versions
+                .iter()
+                .any(|one| one.saved && one.state == VersionState::Active)
+        {
+            return Err(Fault::NoSessionName);
+        }
         let mut why = RetryReason::NoSlot;
         let mut awaited_claims = BTreeMap::new();
         let mut next_queue = None;
@@ -217,6 +233,13 @@ impl Sessions {
             if let Some(name) = &request.name {
                 open.name = Box::pin(self.grant_name(request, name, &mut awaited_claims)).await?;
                 if open.name.is_none() {
+                    if self.name_awaits_save(request) {
+                        if clock::now() >= request.wait_limits.queue_deadline {
+                            return Err(Fault::NoWorkerInTime);
+                        }
+                        open.request.deadline =
+                            request.wait_limits.extended(request.deadline, clock::now());
+                    }
                     continue;
                 }
             }

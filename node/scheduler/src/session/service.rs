@@ -131,6 +131,12 @@ pub trait SessionService: Send + Sync + 'static {
         request: &CallRequest,
     ) -> impl Future<Output = Result<(), Fault>> + Send;
 
+    /// Whether a session's calls wait for its restore, by the local replica.
+    fn is_restoring(&self, id: RequestId) -> bool;
+
+    /// Whether a request's name waits for the save of its previous session, by the local replicas.
+    fn awaits_save(&self, request: &CallRequest) -> bool;
+
     /// Whether a session's worker is dormant, by the local replica.
     fn is_dormant(&self, id: RequestId) -> bool;
 

@@ -294,6 +294,17 @@ impl Sessions {
                 self.0.waiters.wake(id);
                 self.close_ended(id, Some(reason));
             }
+            Effect::Transferred {
+                id, outcome, state, ..
+            } => {
+                if group.leads() {
+                    let [key, serial] = state.texts();
+                    tracing::info!(session = %id, outcome = outcome.label(), key, serial, "a session's restore or save has a result");
+                }
+                if group.status().votes {
+                    self.port().history.transfer(id, outcome, state);
+                }
+            }
             Effect::WorkerLost { .. }
             | Effect::WorkerEvicted { .. }
             | Effect::BootOver { .. }

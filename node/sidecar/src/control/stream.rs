@@ -5,6 +5,7 @@ use super::known_nodes;
 use super::selector::{KnownNode, StreamId};
 use super::status::WorkerStatus;
 use crate::incarnation::{WorkerIncarnation, message};
+use crate::saves::report::Reported;
 use crate::timeouts;
 use crate::transport::ConnectOptions;
 use pontoon_net::clock;
@@ -107,6 +108,7 @@ pub(crate) async fn run(
         events,
         sender,
         drained: None,
+        reported_saves: Reported::default(),
         reported,
     };
     let ended = match stream.welcome(&mut inbound).await {
@@ -208,12 +210,14 @@ async fn attach<'a>(
         fence_index: fence.index,
         name: settings.name.clone(),
         build: env!("CARGO_PKG_VERSION").to_owned(),
-        idle_links: settings.spares.unwrap_or(1),
-        idle_links_by_slots: settings.spares.is_none(),
+        idle_links: settings.spares.unwrap_or(1) * u32::from(incarnation.has_worker),
+        idle_links_by_slots: settings.spares.is_none() && incarnation.has_worker,
         stateless: !settings.recycle,
         recycles: settings.recycle,
         runs_command: !settings.command.is_empty(),
         has_canary: settings.canary.is_some(),
+        saver: incarnation.saves.id,
+        is_drained: settings.recycle && incarnation.drains.borrow().operator,
         not_serving: !reported.serving,
         awaits_models: !reported.has_tried_models,
         incarnation: incarnation.catalog_incarnation(),
@@ -259,6 +263,7 @@ struct Stream<'a, K> {
     events: &'a K,
     sender: mpsc::Sender<SidecarMessage>,
     reported: WorkerStatus,
+    reported_saves: Reported,
     /// Whether an operator has drained the worker, according to this node's last ping.
     drained: Option<bool>,
 }
@@ -295,6 +300,11 @@ impl<K: StreamEvents> Stream<'_, K> {
             }
             Err(status) => return Err(StreamEnd::Lost(printable(status.message()))),
         };
+        if self.incarnation.saves.is_enabled() && !welcome.is_saved {
+            let text =
+                "--restore and --save need nodes of 0.10.0 or later, and a version with --saved";
+            return Err(StreamEnd::Rejected(Reason::Malformed, text.to_owned()));
+        }
         if !self
             .incarnation
             .settle_succession(welcome.inherited, welcome.generation)
@@ -360,48 +370,54 @@ impl<K: StreamEvents> Stream<'_, K> {
     /// Handles messages until the stream ends.
     async fn serve(&mut self, inbound: &mut Inbound, timers: Timers) -> StreamEnd {
         let mut status = self.incarnation.status.subscribe();
+        let mut saves = self.incarnation.saves.table.subscribe();
         let mut holding = interval(HOLDING_EVERY);
         holding.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut late = self.timer(timers.suspect);
         let mut silence = self.timer(timers.close);
         let mut is_suspect = false;
-        self.report(&status.borrow_and_update().clone());
+        let first = status.borrow_and_update().clone();
+        self.report(&first);
         loop {
             tokio::select! {
-                            () = silence.expired() => return self.end("the node stopped sending heartbeats"),
-                            () = late.expired(), if !is_suspect => {
-                                is_suspect = true;
-                                self.set_suspect(true);
-                            }
-                            received = inbound.message() => {
-                                match received {
-                                    Ok(Some(NodeMessage { message: Some(received) })) => {
-                                        if let Some(ended) = self.handle(received) {
-                                            return ended;
-                                        }
-                                    }
-                                    Ok(Some(_)) => {}
-                                    Ok(None) => return self.end("the node closed the stream"),
-                                    Err(status) => return self.end(status.message()),
-                                }
-                                late = self.timer(timers.suspect);
-            silence = self.timer(timers.close);
-                                if std::mem::take(&mut is_suspect) {
-                                    self.set_suspect(false);
-                                }
-                            }
-                            Ok(()) = status.changed() => {
-                                let now = status.borrow_and_update().clone();
-                                self.report(&now);
-                            }
-                            _ = holding.tick() => {
-                                let held = self.incarnation.held();
-                                self.send(Message::Holding(Holding { held }));
-                                // Retries status changes that found the queue full.
-                                let now = status.borrow().clone();
-                                self.report(&now);
+                () = silence.expired() => return self.end("the node stopped sending heartbeats"),
+                () = late.expired(), if !is_suspect => {
+                    is_suspect = true;
+                    self.set_suspect(true);
+                }
+                received = inbound.message() => {
+                    match received {
+                        Ok(Some(NodeMessage { message: Some(received) })) => {
+                            if let Some(ended) = self.handle(received) {
+                                return ended;
                             }
                         }
+                        Ok(Some(_)) => {}
+                        Ok(None) => return self.end("the node closed the stream"),
+                        Err(status) => return self.end(status.message()),
+                    }
+                    late = self.timer(timers.suspect);
+                    silence = self.timer(timers.close);
+                    if std::mem::take(&mut is_suspect) {
+                        self.set_suspect(false);
+                    }
+                }
+                Ok(()) = status.changed() => {
+                    let now = status.borrow_and_update().clone();
+                    self.report(&now);
+                }
+                Ok(()) = saves.changed() => {
+                    let now = status.borrow().clone();
+                    self.report(&now);
+                }
+                _ = holding.tick() => {
+                    let held = self.incarnation.held();
+                    self.send(Message::Holding(Holding { held }));
+                    // Retries status changes that found the queue full.
+                    let now = status.borrow().clone();
+                    self.report(&now);
+                }
+            }
         }
     }
 
@@ -427,8 +443,13 @@ impl<K: StreamEvents> Stream<'_, K> {
         }
         // A worker that serves without a list counts as having every model, so the list goes first.
         let has_sent_list = self.reported.models.is_some() || now.models.is_none();
-        let serving =
-            now.serving && now.has_tried_models && (has_sent_list || self.reported.serving);
+        let saves = &self.incarnation.saves;
+        let blocked = saves.blocked_slots();
+        let has_slots = blocked == 0 || blocked < self.incarnation.lock().occupancy.slots as usize;
+        let serving = now.serving
+            && has_slots
+            && now.has_tried_models
+            && (has_sent_list || self.reported.serving);
         let failing = now.is_failing;
         if (serving, failing) != (self.reported.serving, self.reported.is_failing)
             && self.send(Message::Health(Health { serving, failing }))
@@ -451,6 +472,9 @@ impl<K: StreamEvents> Stream<'_, K> {
             self.reported.draining = now.draining;
             self.reported.is_used = now.is_used;
         }
+        // After a drain, so that a stopping sidecar's sessions don't reopen here, and before a death, which ends the stream.
+        let send = |saves| self.sender.try_send(message(Message::Saves(saves))).is_ok();
+        saves.report(&mut self.reported_saves, send);
         while let Some((id, index)) = now.lost.get(self.reported.lost.len()) {
             let ended = SessionEnded {
                 request_id: id.to_bytes().to_vec().into(),

@@ -65,6 +65,7 @@ pub(crate) async fn send(
         region: settings.region.clone(),
         build: env!("CARGO_PKG_VERSION").to_owned(),
         stateless: !settings.recycle,
+        saver: settings.saves.is_some().into(),
         held: vec![HeldSession::default()],
         host: pontoon_net::platform::host_name(),
         foreign_listener,

@@ -65,7 +65,7 @@ impl WorkerIncarnation {
 
     /// Whether the exit of a layout's main process is a restart. A server may replace its only child while that has no session.
     fn has_state_in(&self, layout: Layout) -> bool {
-        let is_idle = self.lock().slots.sessions().next().is_none();
+        let is_idle = self.lock().slots.sessions().next().is_none() && self.saves.len() == 0;
         !(self.contact().is_stateless || is_idle && matches!(layout, Layout::OnlyChild(_)))
     }
 
@@ -143,6 +143,9 @@ impl WorkerIncarnation {
         let all = state.slots.sessions();
         let lost = all.filter(|(id, ..)| is_lost(*id, process(id)));
         let lost = Vec::from_iter(lost.map(|(id, _, fence)| (id, fence.index)));
+        // That includes the sessions that have ended, and are not saved yet.
+        self.saves
+            .lose(|id, ended_in| is_lost(id, ended_in.or_else(|| process(&id))));
         for (id, _) in &lost {
             let slot = state.slots.end(*id);
             self.let_go(state, *id, slot, WORKER_LOST);

@@ -18,5 +18,6 @@ pub(crate) mod on_end;
 pub(crate) mod orders;
 pub(crate) mod pipelined;
 pub(crate) mod readiness;
+mod restore;
 pub(crate) mod routes;
 pub(crate) mod slots;

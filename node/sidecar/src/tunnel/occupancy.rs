@@ -1,9 +1,9 @@
-//! Decides whether a worker with `--on-end` has capacity for a session while others are still being released (K-END-1d).
+//! Decides whether a worker with `--on-end` or `--save` has capacity for a session while others are still being released (K-END-1d).
 
 use pontoon_proto::id::RequestId;
 use std::collections::BTreeSet;
 
-/// The sessions that occupy a worker with `--on-end` differently than their slots say.
+/// The sessions that occupy a worker with `--on-end` or `--save` differently than their slots say.
 #[derive(Debug, Default)]
 pub(crate) struct Occupancy {
     /// The worker's slots, as the nodes last reported them.
@@ -15,10 +15,12 @@ pub(crate) struct Occupancy {
 }
 
 impl Occupancy {
-    /// Lets a session reach the worker if there is capacity. `sessions` is the number of those with a slot.
-    pub(super) fn try_start(&mut self, id: RequestId, sessions: usize) -> bool {
-        let occupied = sessions.saturating_sub(self.waiting.len()) + self.releasing;
-        if self.releasing == 0 || occupied < self.slots as usize {
+    /// Lets a session reach the worker if there is capacity. `sessions` is the number of those with a slot, and `unsaved` that of
+    /// the ended ones that `--save` still needs.
+    pub(super) fn try_start(&mut self, id: RequestId, sessions: usize, unsaved: usize) -> bool {
+        let releasing = self.releasing + unsaved;
+        let occupied = sessions.saturating_sub(self.waiting.len()) + releasing;
+        if releasing == 0 || occupied < self.slots as usize {
             self.waiting.remove(&id);
         }
         !self.waiting.contains(&id)

@@ -4,7 +4,9 @@
 use super::dial::{self, Dialed, TunnelRequest};
 use super::slots::Fence;
 use crate::incarnation::{Admitted, Reply, WorkerIncarnation, message};
+use crate::saves::Restore;
 use crate::stateless::calls;
+use pontoon_proto::id::RequestId;
 
 use futures::future::BoxFuture;
 use pontoon_net::tasks;
@@ -18,8 +20,12 @@ use std::sync::Arc;
 pub(crate) enum OpenError {
     #[error("a call of the slot's previous session is still in flight")]
     Busy,
-    #[error("--on-end has not finished for an earlier session")]
+    #[error("--on-end or --save has not finished for an earlier session")]
     Releasing,
+    #[error("--restore has not finished")]
+    Restoring,
+    #[error("--restore has failed")]
+    RestoreFailed,
     #[error("{0}")]
     Failed(String),
 }
@@ -51,8 +57,10 @@ impl WorkerIncarnation {
             let up = Box::pin(dial::dial(&incarnation, &order));
             if let Err(error) = incarnation.run_tunnel(admitted, &order, up).await {
                 let releasing = matches!(error, OpenError::Releasing);
+                let restoring = matches!(error, OpenError::Restoring);
+                let restore_failed = matches!(error, OpenError::RestoreFailed);
                 let cause = error.to_string();
-                if !releasing {
+                if !releasing && !restoring && !restore_failed {
                     incarnation.counters.dials_failed.add();
                     tracing::warn!(session = %order.id, cause, "cannot open a tunnel");
                 }
@@ -61,6 +69,8 @@ impl WorkerIncarnation {
                     binding_index: index,
                     busy: !matches!(error, OpenError::Failed(_)),
                     releasing,
+                    restoring,
+                    restore_failed,
                     cause,
                     ticket: order.ticket,
                 };
@@ -100,7 +110,11 @@ impl WorkerIncarnation {
                         .lock()
                         .cancel((secret.issuer, open.number))
                 });
-        reject(request, cause, is_undelivered, reply);
+        let failed = DialFailed {
+            busy: is_undelivered,
+            ..rejection(request, cause)
+        };
+        let _or_gone = reply.try_send(message(Message::DialFailed(failed)));
     }
 
     /// Confirms without a quorum that the request's session still holds its slot. The sidecar forgets ended sessions
@@ -124,7 +138,19 @@ impl WorkerIncarnation {
     fn report_rejection(&self, opened: Result<(), &str>, open: OpenTunnel, reply: &Reply) {
         if let Err(cause) = opened {
             self.counters.dials_failed.add();
-            reject(open, cause, false, reply);
+            let id = RequestId::from_slice(&open.request_id);
+            let restore = id.and_then(|id| self.saves.table.borrow().restore(id));
+            if let Some(id) =
+                id.filter(|_| restore.is_some_and(|restore| restore != Restore::Succeeded))
+            {
+                // The directory may have missed the end of this session.
+                self.saves.end(id, "");
+            }
+            let failed = DialFailed {
+                restore_failed: restore == Some(Restore::Failed),
+                ..rejection(open, cause)
+            };
+            let _or_gone = reply.try_send(message(Message::DialFailed(failed)));
         }
     }
 
@@ -134,7 +160,7 @@ impl WorkerIncarnation {
     ///
     /// If the tunnel could not be opened.
     pub(crate) async fn run_tunnel(
-        &self,
+        self: &Arc<Self>,
         admitted: Admitted,
         order: &TunnelRequest,
         // Boxed, so that its memory is free once the tunnel is up.
@@ -146,14 +172,22 @@ impl WorkerIncarnation {
             abort,
             handover,
             attempt,
+            state,
         } = admitted;
         let closed = || {
             self.lock().tickets.remove(&ticket);
             drop(token);
         };
+        let ordered = pontoon_net::clock::now();
         let up = match &handover {
             Some(handover) if !handover.over().await => Err(OpenError::Busy),
-            _ if !self.await_capacity(order.id).await => Err(OpenError::Releasing),
+            _ if !self.await_capacity(order.id).await => Err(self.without_capacity(order.id)),
+            _ if self.saves.is_enabled()
+                && let Err(error) =
+                    Box::pin(self.await_restore(order.id, state, ordered)).await =>
+            {
+                Err(error)
+            }
             _ => abort
                 .run_until_cancelled(up)
                 .await
@@ -198,14 +232,12 @@ impl WorkerIncarnation {
     }
 }
 
-fn reject(order: OpenTunnel, cause: &str, busy: bool, reply: &Reply) {
-    let failed = DialFailed {
+fn rejection(order: OpenTunnel, cause: &str) -> DialFailed {
+    DialFailed {
         request_id: order.request_id,
         binding_index: order.binding_index,
         cause: cause.to_owned(),
         ticket: order.ticket,
-        busy,
-        releasing: false,
-    };
-    let _or_gone = reply.try_send(message(Message::DialFailed(failed)));
+        ..DialFailed::default()
+    }
 }

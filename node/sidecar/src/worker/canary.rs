@@ -4,16 +4,14 @@
 //! It runs only during a doubt, so an idle model is never woken. A pass is reported with the next pongs, and ends the doubt at all
 //! nodes.
 
-use super::{CANARY_VARIABLE, supervisor};
+use super::shell::{Job, Runner as _, Shell};
 use crate::control::doubts::Cause;
-use crate::credentials::SECRET_VARIABLES;
 use crate::incarnation::WorkerIncarnation;
 use futures::future::OptionFuture;
 use pontoon_net::clock;
-use std::process::Stdio;
 use std::time::Duration;
-use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 /// The pause after a canary that has failed.
 const REPEAT_AFTER: Duration = Duration::from_secs(5);
@@ -85,7 +83,13 @@ fn is_protected(incarnation: &WorkerIncarnation, began_with: Cause) -> bool {
 pub(crate) async fn repeat(command: &str, within: Duration) {
     loop {
         let began = clock::now();
-        let cause = match timeout(within, once(command)).await {
+        let job = Job {
+            command,
+            variables: Vec::new(),
+            output: None,
+            cancel: &CancellationToken::new(),
+        };
+        let cause = match timeout(within, Shell.run(job)).await {
             Ok(Ok(())) => return,
             Ok(Err(cause)) => cause,
             Err(_) => "timed out".to_owned(),
@@ -93,30 +97,4 @@ pub(crate) async fn repeat(command: &str, within: Duration) {
         tracing::warn!(cause, took = ?began.elapsed(), "the canary has failed");
         sleep(REPEAT_AFTER).await;
     }
-}
-
-/// The supervisor of a canary. Dropping it kills the canary's processes.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        supervisor::abort(&self.0);
-    }
-}
-
-async fn once(command: &str) -> Result<(), String> {
-    let words = ["/bin/sh", "-c", command].map(Into::into);
-    let failed = |error| format!("cannot start it: {error}");
-    let mut process = Command::from(supervisor::command(&words).map_err(failed)?);
-    for name in SECRET_VARIABLES {
-        process.env_remove(name);
-    }
-    process.env(CANARY_VARIABLE, "1");
-    let child = process.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
-    let mut running = Running(child.map_err(failed)?);
-    let status = running.0.wait().await.map_err(|error| error.to_string())?;
-    status
-        .success()
-        .then_some(())
-        .ok_or_else(|| status.to_string())
 }

@@ -4,15 +4,19 @@
 //! which exits only after all of the worker's descendants.
 
 use super::first_start::{FirstStart, SERVICE_VARIABLE};
+use super::run_directory::RunDirectory;
 use super::{port, supervisor};
 use crate::Stop;
 use crate::credentials::SECRET_VARIABLES;
 use crate::options::Settings;
+use futures::future::OptionFuture;
+use parking_lot::Mutex;
 use pontoon_net::{clock, platform};
 use pontoon_proto::backoff::Backoff;
 use std::ffi::OsString;
 use std::io;
 use std::process::ExitStatus;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::process::{Child as Process, Command};
 use tokio::time::{Instant, sleep};
@@ -40,11 +44,22 @@ pub(crate) struct Child {
     failed: bool,
     backoff: Backoff,
     first_start: Option<FirstStart>,
+    directory: CurrentDirectory,
+}
+
+/// The directory of the current run, with `--recycle`. A session that is restored into it takes it, and deletes it after its save.
+pub(crate) type CurrentDirectory = Arc<Mutex<Option<RunDirectory>>>;
+
+fn is_unwritable(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied
+    )
 }
 
 impl Child {
     /// A child that does not run yet. With an empty command it never will.
-    pub(crate) fn new(command: &[OsString]) -> Self {
+    pub(crate) fn new(command: &[OsString], directory: CurrentDirectory) -> Self {
         Self {
             command: command.to_vec(),
             running: None,
@@ -54,6 +69,7 @@ impl Child {
             failed: false,
             backoff: RESTART,
             first_start: None,
+            directory,
         }
     }
 
@@ -69,7 +85,7 @@ impl Child {
         if self.failed {
             self.delay_restart().await;
         }
-        self.kill_orphans().await;
+        self.clean_up().await;
         port::wait_until_free(settings).await?;
         self.unrelated = platform::children(std::process::id());
         let failed = |error| Stop {
@@ -82,6 +98,23 @@ impl Child {
             command.env_remove(name);
         }
         command.env_remove(SERVICE_VARIABLE);
+        match settings.recycle.then(|| RunDirectory::create(settings)) {
+            Some(Ok(directory)) => {
+                command
+                    .env("TMPDIR", directory.temporary())
+                    .envs([directory.lock_variable()]);
+                *self.directory.lock() = Some(directory);
+            }
+            // As in a read-only container, where the worker can't leave files there either.
+            Some(Err(error)) if settings.saves.is_none() && is_unwritable(&error) => {}
+            Some(Err(error)) => {
+                let text = format!(
+                    "cannot create the worker's TMPDIR: {error}; set TMPDIR, or STATE_DIRECTORY with --save, to a writable directory"
+                );
+                return Err(Stop { code: 71, text });
+            }
+            None => {}
+        }
         self.first_start = None;
         if !self.failed
             && let Some((watch, output)) = FirstStart::watch()
@@ -145,15 +178,18 @@ impl Child {
             supervisor::stop(&mut child).await;
             self.has_orphans = was_killed(&child.wait().await);
         }
-        self.kill_orphans().await;
+        self.clean_up().await;
     }
 
-    /// Kills the descendants of a supervisor that was killed. A worker can do that, because it runs as the same user.
-    async fn kill_orphans(&mut self) {
+    /// Kills the descendants of a supervisor that was killed, and deletes the last run's files. A worker can kill its supervisor,
+    /// because it runs as the same user.
+    async fn clean_up(&mut self) {
         if self.has_orphans {
             supervisor::kill_descendants(&self.unrelated).await;
             self.has_orphans = false;
         }
+        let directory = self.directory.lock().take();
+        OptionFuture::from(directory.map(RunDirectory::delete)).await;
     }
 }
 

@@ -31,7 +31,7 @@ pub(crate) struct Detected {
 }
 
 impl Detected {
-    pub(super) fn new(target: &Target) -> Self {
+    pub(crate) fn new(target: &Target) -> Self {
         Self {
             target: target.clone(),
             identity: Identity::Port,

@@ -12,6 +12,7 @@ mod check_result;
 pub(crate) mod child;
 pub(crate) mod detected;
 pub(crate) mod drain_hook;
+pub(crate) mod end_hook;
 pub(crate) mod first_start;
 pub(crate) mod forwarder;
 mod grpc_health;
@@ -27,7 +28,9 @@ pub(crate) mod port;
 pub(crate) mod protocol;
 pub(crate) mod remote;
 pub(crate) mod reuse_port;
+pub(crate) mod run_directory;
 pub(crate) mod shared_port;
+pub mod shell;
 pub(crate) mod silence;
 #[cfg_attr(windows, path = "no_supervisor.rs")]
 pub(crate) mod supervisor;
@@ -35,5 +38,8 @@ pub mod target;
 pub(crate) mod users;
 pub(crate) mod websockets;
 
-/// Set in the environment of a canary, whose start is not logged.
-const CANARY_VARIABLE: &str = "PONTOON_CANARY";
+/// Set in the environment of a [`shell`] command, whose start is not logged.
+const COMMAND_VARIABLE: &str = "PONTOON_COMMAND";
+
+/// Names the [`run_directory`] that a supervisor locks.
+const LOCK_VARIABLE: &str = "PONTOON_LOCK";

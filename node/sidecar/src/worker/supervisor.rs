@@ -4,7 +4,7 @@
 //! (prctl(2)), this process inherits every orphan. It outlives a sidecar that is killed. Other systems than Linux have no
 //! subreapers, so there it ends only the worker's process group.
 
-use super::CANARY_VARIABLE;
+use super::{COMMAND_VARIABLE, LOCK_VARIABLE};
 use pontoon_net::{clock, platform};
 use rustix::io::Errno;
 use rustix::process::{
@@ -103,8 +103,14 @@ pub async fn supervise(parent: u32, command: &[OsString]) -> io::Result<u8> {
     platform::adopt_orphans()?;
     follow_parent(parent, ABORT)?;
     pontoon_net::log::start_from_environment().map_err(io::Error::other)?;
-    let worker = Pid::from_child(&own_command("leashed", command).spawn()?);
-    if std::env::var_os(CANARY_VARIABLE).is_none() {
+    let directory = std::env::var_os(LOCK_VARIABLE).and_then(|path| std::fs::File::open(path).ok());
+    let _or_unsupported = directory.as_ref().map(std::fs::File::try_lock_shared);
+    let worker = Pid::from_child(
+        &own_command("leashed", command)
+            .env_remove(LOCK_VARIABLE)
+            .spawn()?,
+    );
+    if std::env::var_os(COMMAND_VARIABLE).is_none() {
         tracing::info!(target: "pontoon_sidecar::worker::child", pid = worker.as_raw_pid(), "the worker was started");
     }
 

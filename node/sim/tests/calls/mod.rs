@@ -41,6 +41,7 @@ mod regions;
 mod revocation;
 mod rollouts;
 mod routing;
+mod saves;
 mod scaling;
 mod server_keys;
 mod session_headers;

@@ -6,7 +6,7 @@
 //! [`ordinary`] and [`crowds`] call unmodified third-party servers: with one client, and with many concurrent ones.
 //!
 //! [`early_responses`] and [`truncation`] test how the kernel closes connections, with the scripted workers of [`fixtures`].
-//! [`health_checks`] and [`routes`] need TLS, [`reattachment`], [`canary`] and [`doubts`] child processes, and [`forward_proxies`] environment variables.
+//! [`health_checks`] and [`routes`] need TLS, [`reattachment`], [`canary`], [`doubts`] and [`run_directories`] child processes, and [`forward_proxies`] environment variables.
 //! [`rejections`] reads the exit code of a process, and [`forking`] needs servers with several processes.
 
 mod balancers;
@@ -27,6 +27,7 @@ mod plain;
 mod reattachment;
 mod rejections;
 mod routes;
+mod run_directories;
 mod truncation;
 
 use crate::support::client::Client;

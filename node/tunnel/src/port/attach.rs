@@ -336,6 +336,7 @@ fn welcome(port: &WorkerPort, hello: &AcceptedHello, stale: &BTreeSet<RequestId>
         inherited: None,
         stateless: hello.grant.stateless,
         is_openai: hello.grant.is_openai,
+        is_saved: hello.grant.is_saved,
         lists_models: port.directories.models(hello.grant.version).is_some(),
     }
 }

@@ -4,14 +4,16 @@
 //! is repeated, and one node's outdated proposal is corrected within [`SYNC_INTERVAL`].
 
 mod departure;
+mod held;
 mod record;
+mod saves;
 
 use super::directories::is_bound;
 use super::heartbeat::Heartbeat;
 use super::hello::{AcceptedHello, Rejection};
 use super::key_watch::KeyWatch;
 use super::models::ModelWatch;
-use super::sidecars::{Registration, Report, Sender, end_session, try_send};
+use super::sidecars::{Registration, Report, Sender, try_send};
 use super::{WorkerPort, propose};
 use crate::history::WorkerLabel;
 use crate::timeouts;
@@ -25,8 +27,8 @@ use pontoon_proto::peer::pass_reply::Outcome;
 use pontoon_proto::worker::refused::Reason;
 use pontoon_proto::worker::sidecar_message::Message;
 use pontoon_proto::worker::{
-    Draining, HeldSession, NodeAddress, NodeList, OnlyWorker, OpenTunnel, Ping, SessionEnded,
-    SidecarMessage, Succession, node_message,
+    DialFailed, Draining, HeldSession, NodeAddress, NodeList, OnlyWorker, OpenTunnel, Ping,
+    SessionEnded, SidecarMessage, Succession, node_message,
 };
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Command, DrainReason, EndReason};
@@ -110,6 +112,7 @@ pub(super) struct Control<'a> {
 
     key: KeyWatch,
     models: ModelWatch,
+    saves: saves::Reported,
     /// The boot epoch under which the attach was last proposed.
     attached: Option<NodeBoot>,
     /// The sidecar was welcomed without the directory's reply.
@@ -196,6 +199,7 @@ impl<'a> Control<'a> {
             port,
             key: KeyWatch::new(hello.grant.key, hello.grant.key_valid),
             models: ModelWatch::default(),
+            saves: saves::Reported::default(),
             drains,
             heartbeat: Heartbeat::new(hello.handshake),
             is_unconfirmed: port.sidecars.is_provisional(hello.worker),
@@ -315,6 +319,7 @@ impl<'a> Control<'a> {
                     self.sync_status();
                     self.sync_slots();
                     self.sync_server();
+                    self.sync_saves();
                     self.publish();
                     self.sync_models();
                     self.sync_contact();
@@ -474,6 +479,7 @@ impl<'a> Control<'a> {
                     .record_pong(self.heartbeat.round_trip(), pong.quorum());
                 self.resumed_tunnels = pong.resumed_tunnels;
                 self.port.in_use.report(worker, &pong.in_use);
+                self.renew_saves();
                 // A session may end before it reaches the sidecar, which then keeps its process. It would have reported one by now.
                 if std::mem::take(&mut self.may_be_unspent) {
                     let command = Command::DrainWorker {
@@ -498,16 +504,10 @@ impl<'a> Control<'a> {
             Message::SessionEnded(ended) => self.session_ended(&ended),
             Message::DialFailed(failed) => {
                 let cause = printable(&failed.cause);
-                if !failed.releasing {
+                let outcome = dial_outcome(&failed);
+                if !matches!(outcome, Outcome::Releasing | Outcome::Restoring) {
                     tracing::info!(%worker, cause, "a sidecar could not dial");
                 }
-                let outcome = if failed.releasing {
-                    Outcome::Releasing
-                } else if failed.busy {
-                    Outcome::Busy
-                } else {
-                    Outcome::DialFailed
-                };
                 self.registration
                     .report(&Report::DialFailed(failed.ticket), outcome);
             }
@@ -518,6 +518,7 @@ impl<'a> Control<'a> {
                     self.report_health();
                 }
             }
+            Message::Saves(saves) => self.report_saves(saves),
             Message::Draining(drain) => self.drain(drain),
             Message::Undraining(_) => {
                 self.drains.insert(DrainReason::Restart, false);
@@ -526,6 +527,8 @@ impl<'a> Control<'a> {
             Message::WorkerDead(dead) => {
                 let cause = printable(&dead.cause);
                 tracing::info!(%worker, cause, "a sidecar reports that its worker is dead");
+                // A drain may have ended its last session, and must reach its successor.
+                self.send_ping();
                 let command = Command::WorkerDead { worker };
                 if self.hello.grant.stateless {
                     self.propose(command, Duration::ZERO);
@@ -676,54 +679,6 @@ impl<'a> Control<'a> {
         }
     }
 
-    /// Ends those of the sidecar's sessions that the home group no longer binds to it. The replica may confirm a binding; only a
-    /// linearizable read may deny one.
-    fn verify(&mut self, held: Vec<HeldSession>) {
-        let worker = self.hello.worker;
-        let region = self.hello.region;
-        let replica = self.replica();
-        // This generation knows nothing of a later one's bindings (H-23).
-        let generation = self.port.directories.generation(region);
-        let suspects: Vec<(RequestId, u64)> = held
-            .iter()
-            .filter(|held| held.generation <= generation)
-            .filter_map(|held| Some((RequestId::from_slice(&held.request_id)?, held.binding_index)))
-            .filter(|(id, index)| {
-                !replica
-                    .as_ref()
-                    .is_some_and(|r| is_bound(r, *id, worker, *index))
-            })
-            .collect();
-        let is_busy = self
-            .verifying
-            .as_ref()
-            .is_some_and(|task| !task.is_finished());
-        // The sidecar repeats its list soon.
-        if suspects.is_empty() || is_busy {
-            return;
-        }
-        let directories = Arc::clone(&self.port.directories);
-        let sender = self.sender.clone();
-        let verify = async move {
-            let Ok(directory) = directories.read(region, timeouts::SIDECAR_GROUP).await else {
-                return;
-            };
-            for (id, index) in suspects {
-                if !is_bound(&directory, id, worker, index) {
-                    try_send(
-                        &sender,
-                        end_session(id, index, directory.ended(id), generation),
-                    );
-                }
-            }
-        };
-        self.verifying = Some(tasks::spawn(
-            tasks::Kind::Worker,
-            "sidecar-reconcile",
-            verify,
-        ));
-    }
-
     fn replica(&self) -> Option<Arc<Directory>> {
         self.port.directories.replica(self.hello.region)
     }
@@ -732,6 +687,23 @@ impl<'a> Control<'a> {
         if !self.port.is_retired() {
             propose::with_retries(&self.port.directories, self.hello.region, command, delay);
         }
+    }
+}
+
+fn dial_outcome(failed: &DialFailed) -> Outcome {
+    match failed {
+        DialFailed {
+            restore_failed: true,
+            ..
+        } => Outcome::RestoreFailed,
+        DialFailed {
+            restoring: true, ..
+        } => Outcome::Restoring,
+        DialFailed {
+            releasing: true, ..
+        } => Outcome::Releasing,
+        DialFailed { busy: true, .. } => Outcome::Busy,
+        _ => Outcome::DialFailed,
     }
 }
 

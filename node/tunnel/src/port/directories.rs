@@ -29,6 +29,8 @@ pub struct Grant {
     pub stateless: bool,
     /// Whether it has the API `openai`.
     pub is_openai: bool,
+    /// The version has `--saved`.
+    pub is_saved: bool,
     /// The key.
     pub key: KeyId,
     /// False if the key is revoked or expired: then only a known worker may reattach, and it drains.

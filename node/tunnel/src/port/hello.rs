@@ -67,6 +67,10 @@ pub(super) struct AcceptedHello {
     pub(super) grant: Grant,
     pub(super) recycling: Recycling,
     pub(super) supervision: Supervision,
+    /// Identifies the sidecar's process, if that restores and saves sessions.
+    pub(super) saver: Option<u64>,
+    /// An operator has drained its predecessor with `--recycle`.
+    pub(super) is_drained: bool,
     /// Whether the worker passed its health check.
     pub(super) serving: bool,
     /// Its sidecar reports that it serves only after the first attempt to read its models.
@@ -265,6 +269,14 @@ pub(super) async fn accept_hello(
             "version {version} is stateless: its sidecars must run without --recycle"
         )));
     }
+    if grant.is_saved != (hello.saver != 0) {
+        let rule = if grant.is_saved {
+            "has --saved: its sidecars need --restore and --save, which 0.10.0 has added"
+        } else {
+            "has no --saved: its sidecars must run without --restore and --save"
+        };
+        return Err(malformed(&format!("version {version} {rule}")));
+    }
     let region = match directories.region(&hello.region).await {
         Ok(Some(region)) => region,
         Ok(None) => {
@@ -334,6 +346,8 @@ pub(super) async fn accept_hello(
         } else {
             Recycling::Off
         },
+        saver: (hello.saver != 0).then_some(hello.saver),
+        is_drained: hello.is_drained,
         supervision: Supervision {
             runs_command: hello.runs_command,
             has_canary: hello.has_canary,

@@ -26,6 +26,7 @@ mod quorum;
 mod reconcile;
 mod relaying;
 mod request;
+mod restores;
 mod resumes;
 mod retired;
 mod revival;

@@ -317,7 +317,12 @@ impl WorkerPort {
             binding,
         };
         let is_grpc = order.grpc;
+        let mut state = None;
+        if self.is_restoring(&target) {
+            state = self.state_to_restore(&target).await;
+        }
         let order = OpenTunnel {
+            state,
             attempt: order.attempt,
             grpc: order.grpc,
             prefers_http2: order.prefers_http2,
@@ -364,7 +369,7 @@ impl WorkerPort {
     }
 
     /// Waits until the replica shows the worker of a session that is being opened.
-    async fn await_binding(
+    pub(super) async fn await_binding(
         &self,
         id: RequestId,
         region: RegionId,

@@ -173,6 +173,8 @@ impl WorkerPort {
             Outcome::DialFailed => Some(TunnelError::NoDial),
             Outcome::Busy => Some(TunnelError::Busy),
             Outcome::Releasing => Some(TunnelError::Releasing),
+            Outcome::Restoring => Some(TunnelError::Restoring),
+            Outcome::RestoreFailed => Some(TunnelError::RestoreFailed),
             _ => None,
         };
         let failure = self.pass_until(to, message, deadline, failure).await;

@@ -110,10 +110,12 @@ impl Close {
             CloseReason::SessionEnded(None) => "unknown",
             CloseReason::SessionEnded(Some(reason)) => match reason {
                 EndReason::Released | EndReason::Cancelled => "client_closed",
-                EndReason::Expired | EndReason::TimedOut => "ttl_expired",
+                EndReason::Expired | EndReason::TimedOut | EndReason::MaxAge => "ttl_expired",
                 EndReason::Preempted | EndReason::QueueFull => "capacity_reached",
-                EndReason::Operator => "deleted",
-                EndReason::WorkerLost | EndReason::NoLink => "worker_closed",
+                EndReason::Operator | EndReason::Discarded => "deleted",
+                EndReason::WorkerLost | EndReason::NoLink | EndReason::RestoreFailed => {
+                    "worker_closed"
+                }
                 EndReason::NodeLost => "unknown",
             },
         }

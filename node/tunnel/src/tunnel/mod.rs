@@ -40,6 +40,12 @@ pub enum TunnelError {
     /// The sidecar's `--on-end` is still running. The session keeps its slot, and the worker is not to blame.
     #[error("the worker is still releasing an earlier session")]
     Releasing,
+    /// The sidecar's `--restore` is still running. The session keeps its slot, and the worker is not to blame.
+    #[error("the session's state is still being restored")]
+    Restoring,
+    /// That command has failed, so the session has ended. The worker is not to blame.
+    #[error("the session's state could not be restored")]
+    RestoreFailed,
     /// A gRPC call needs HTTP/2.
     #[error("the worker only supports HTTP/1.1")]
     Http1Only,

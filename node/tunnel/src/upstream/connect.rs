@@ -117,7 +117,11 @@ impl Upstream {
     where
         F: Future<Output = Result<Connected, TunnelError>>,
     {
-        let head_start = timeouts::OPEN_HEAD_START + 2 * link.link.round_trip().upper_estimate();
+        let mut head_start =
+            timeouts::OPEN_HEAD_START + 2 * link.link.round_trip().upper_estimate();
+        if order.state.is_some() {
+            head_start += pontoon_proto::connect::RESTORE_WAIT;
+        }
         let mut open = pin!(self.over_idle_link(link, order.clone()).fuse());
         if let Ok(Some(opened)) = tokio::time::timeout(head_start, &mut open).await {
             return Ok(opened);

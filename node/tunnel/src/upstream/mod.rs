@@ -88,6 +88,11 @@ impl Upstream {
         for route in request.purpose.routes() {
             let tunnel = match route {
                 Route::Parked => self.pool.take(target, request.kind),
+                Route::Remote
+                    if request.purpose != Purpose::Open && self.port.is_restoring(target) =>
+                {
+                    None
+                }
                 Route::Remote => self.through_remote(target, request).await,
 
                 Route::Link => return self.over_link(target, request).await,
@@ -219,6 +224,10 @@ impl Upstream {
         request: TunnelRequest,
     ) -> Result<Tunnel, TunnelError> {
         let mut order = session_order(target, request.returning);
+        let is_restoring = self.port.is_restoring(target);
+        if is_restoring {
+            order.state = Box::pin(self.port.state_to_restore(target)).await;
+        }
         if let Purpose::Retry {
             unless_delivered: Some(attempt),
         } = request.purpose
@@ -244,6 +253,8 @@ impl Upstream {
             && directories.replica(target.region).is_some_and(is_named)
         {
             Reuse::Never
+        } else if is_restoring && request.purpose.reuse() == Reuse::Pipelined {
+            Reuse::Confirmed
         } else {
             request.purpose.reuse()
         };

@@ -75,6 +75,10 @@ record! {
         regions: RegionPolicy => Regions(ROUTES_FORMAT),
         /// Higher for a later version of its function; 0 if unknown.
         order: u64 => Order(WHOLE_RECORDS_FORMAT),
+        /// Sidecars restore and save the state of its sessions.
+        saved: bool => Saved(WHOLE_RECORDS_FORMAT),
+        /// A session ends this long after it has got its slot, in milliseconds; 0 for no limit.
+        max_age_ms: u64 => MaxAgeMs(WHOLE_RECORDS_FORMAT),
     }
 }
 
@@ -209,6 +213,7 @@ impl Catalog {
                 audit.extend(self.describe(&version, &field));
             }
         }
+        self.validate_saved(&version)?;
         if version.numbers() != base.numbers() {
             version.validate_numbers()?;
             let both = base.numbers().into_iter().zip(version.numbers());
@@ -248,6 +253,11 @@ impl Catalog {
             {
                 return immutable("another interface");
             }
+            VersionField::Saved(saved)
+                if self.version(id).is_some_and(|known| known.saved != *saved) =>
+            {
+                return immutable("another value of --saved");
+            }
             VersionField::Interface(Some(interface)) => self.validate_interface(interface)?,
             VersionField::Models(new) if version.models.is_some() && version.models != *new => {
                 return immutable("other models");
@@ -255,9 +265,9 @@ impl Catalog {
             VersionField::Models(Some(only)) => {
                 models::validate_allowed(version.is_openai(), only)?
             }
-            VersionField::ProtectMs(ms) | VersionField::QueueMs(Some(ms)) => {
-                validate_time(field.name(), *ms)?
-            }
+            VersionField::ProtectMs(ms)
+            | VersionField::QueueMs(Some(ms))
+            | VersionField::MaxAgeMs(ms) => validate_time(field.name(), *ms)?,
             VersionField::GraceMs(Some(ms)) => {
                 let grace = Duration::from_millis(*ms);
                 ensure((GRACE_MIN..=GRACE_MAX).contains(&grace), || {
@@ -285,6 +295,30 @@ impl Catalog {
             _ => {}
         }
         Ok(field)
+    }
+
+    /// Checks that a function's active versions agree on `saved`, and then on what their sessions' keys depend on. Otherwise a name
+    /// could open without its state (C-SAV-1).
+    fn validate_saved(&self, version: &Version) -> Outcome {
+        let is_active = |one: &Version| one.state == VersionState::Active;
+        let terms = |one: &Version| {
+            let session_key = one
+                .interface
+                .as_ref()
+                .and_then(|interface| interface.session_key.clone());
+            one.saved.then_some((one.private, session_key))
+        };
+        let mut others = self
+            .versions_of(version.function)
+            .filter(|other| other.id != version.id);
+        match others.find(|other| is_active(other) && terms(other) != terms(version)) {
+            Some(other) if is_active(version) => Err(Reply::Conflict(format!(
+                "the active versions of a function must agree on --saved, and with it on --session-key and --shared: repeat those \
+                 of version {0}, or run `pontoon version deactivate {0}` first",
+                other.id
+            ))),
+            _ => Ok(()),
+        }
     }
 
     fn validate_version_name(&self, version: &Version, name: &str) -> Outcome {
@@ -338,6 +372,10 @@ impl Catalog {
             F::Retries(is_on) => format!("turn retries of version {id} {}", state(*is_on)),
             F::NoEjection(is_off) => format!("turn ejection of version {id} {}", state(!is_off)),
             F::QueueMs(Some(ms)) => format!("set the queue timeout of version {id} to {ms} ms"),
+            F::Saved(_) => format!("save the sessions of version {id}"),
+            F::MaxAgeMs(ms) => {
+                format!("set the maximum age of the sessions of version {id} to {ms} ms")
+            }
             F::QueueMs(None) => format!("remove the queue timeout of version {id}"),
             F::Name(Some(name)) => format!("rename version {id} to {name}"),
             F::Limit(limit) => limit.describe(Limited::Version(id)),

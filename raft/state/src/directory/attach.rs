@@ -8,6 +8,7 @@ use super::contact::Arrival;
 use super::worker::Worker;
 use crate::format::{
     ACCESS_FORMAT, ISOLATION_FORMAT, RESERVATION_FORMAT, SAFE_DEFAULTS_FORMAT, SCHEDULER_FORMAT,
+    WHOLE_RECORDS_FORMAT,
 };
 use crate::machine::SLOTS_MAX;
 use crate::record::record;
@@ -50,6 +51,10 @@ record! {
         terms: Option<Terms> => Terms(RESERVATION_FORMAT),
         /// The version's `--per-user`. If the worker was dormant, its sessions beyond that limit become preemptible.
         per_user: Option<u32> => PerUser(SAFE_DEFAULTS_FORMAT),
+        /// Identifies the sidecar's process, if that restores and saves sessions.
+        saver: Option<u64> => Saver(WHOLE_RECORDS_FORMAT),
+        /// A new worker starts with an operator's drain, which its predecessor had.
+        is_drained: bool => IsDrained(WHOLE_RECORDS_FORMAT),
     }
 }
 
@@ -141,6 +146,12 @@ impl Step<'_> {
             Some(known) => self.settled_copy(known),
             None => Worker {
                 terms,
+                saver: attach.saver,
+                draining: attach
+                    .is_drained
+                    .then_some(DrainReason::Operator)
+                    .into_iter()
+                    .collect(),
                 ..Worker::new(
                     id,
                     &attach.name,

@@ -3,7 +3,8 @@
 //! A session has its name in its own directory. The directory that holds a function's names also has a claim for each name whose
 //! session is elsewhere. A claim names that session's id, so it permits exactly one open, and a tombstone revokes it.
 //!
-//! A session that a directory has preempted or expired leaves a claim too: a partitioned node may still serve it.
+//! A session that a directory has preempted or expired leaves a claim too: a partitioned node may still serve it. So does one whose
+//! state is being [saved](super::saves).
 
 use super::command::{Binding, Claim, EndReason, Name, NameClaim, Owner, Reply};
 use super::names::Scoped;
@@ -58,7 +59,9 @@ impl Step<'_> {
         } in claims
         {
             let key = (name, owner);
-            if self.state.claims.get(&key).is_some_and(|(of, _)| *of == id) {
+            if self.state.claims.get(&key).is_some_and(|(of, _)| *of == id)
+                && !self.state.is_saving(id)
+            {
                 self.state.claims.remove(&key);
             }
         }
@@ -68,7 +71,10 @@ impl Step<'_> {
     /// Keeps the name of a session that is about to end, if its clients may not notice that.
     pub(super) fn keep_name(&mut self, id: RequestId, reason: EndReason) {
         if self.state.format >= CLAIMS_FORMAT
-            && matches!(reason, EndReason::Preempted | EndReason::Expired)
+            && matches!(
+                reason,
+                EndReason::Preempted | EndReason::Expired | EndReason::MaxAge
+            )
             && let Some(session) = self.state.sessions.get(&id)
             && let Some(name) = session.name.as_deref()
         {

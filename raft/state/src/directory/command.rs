@@ -6,7 +6,8 @@
 
 pub use super::end_reason::{EndReason, EndTexts};
 
-use crate::format::SPARED_NAMES_FORMAT;
+use super::save_reports::{SaveReport, Serial, StateId, Transfer};
+use crate::format::{SPARED_NAMES_FORMAT, WHOLE_RECORDS_FORMAT};
 use crate::machine::Clock;
 use crate::record::{Whole, record};
 use pontoon_proto::id::{
@@ -269,10 +270,22 @@ pub enum Command {
         worker: WorkerId,
         per_user: u32,
     },
-    /// A sidecar's control stream is open at a node. This and the next command need format 14.
+    /// A sidecar's control stream is open at a node. This and the following commands need format 14.
     Attach(Box<Whole<super::Attach>>),
     /// An open that considers the health of workers, or has optional fields.
     OpenWhole(Box<Whole<RankedOpen>>),
+    /// A sidecar reports on its restores and saves.
+    ReportSaves(Box<SaveReport>),
+    /// Gives up the save of an ended session.
+    DiscardSave {
+        /// The session.
+        id: RequestId,
+    },
+    /// Raises [`super::Directory::last_serial`], for a session that opens in another region.
+    AssignSerial {
+        /// The proposer's time, in milliseconds since 1970, or a higher serial that it knows.
+        at_least: u64,
+    },
 }
 
 /// The terms of one worker.
@@ -323,6 +336,10 @@ record! {
     } optional {
         /// It preempts no named session, because another region or version has an unused slot. It should not wait.
         keeps_named: bool => KeepsNamed(SPARED_NAMES_FORMAT),
+        /// Set if its version has `--saved`.
+        serial: Option<Serial> => Serial(WHOLE_RECORDS_FORMAT),
+        /// Its version's `--max-age`, in milliseconds.
+        max_age_ms: u64 => MaxAgeMs(WHOLE_RECORDS_FORMAT),
     }
 }
 
@@ -429,7 +446,7 @@ pub struct Credential {
 }
 
 /// The account that an ended session is billed to.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Account {
     /// The caller's tenant.
     pub tenant: TenantId,
@@ -595,6 +612,21 @@ pub enum Effect {
         /// Its name, if it had one.
         name: Option<Arc<Name>>,
         /// Known for sessions that were opened in format 7 or later.
+        account: Option<Arc<Account>>,
+    },
+    /// The restore or the save of a session has a result.
+    Transferred {
+        /// The session.
+        id: RequestId,
+        /// The result.
+        outcome: Transfer,
+        /// The state that it concerns.
+        state: Arc<StateId>,
+        /// The session's worker.
+        worker: WorkerId,
+        /// Its name, if that is still known.
+        name: Option<Arc<Name>>,
+        /// Its user, if that is still known.
         account: Option<Arc<Account>>,
     },
     /// A session has become preemptible or dormant, or is in use again.

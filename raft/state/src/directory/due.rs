@@ -26,6 +26,10 @@ pub(super) enum Due {
     Awaited(RequestId),
     /// The new process of a worker with `--recycle` is overdue.
     Restart(WorkerId),
+    /// A session reaches its maximum age.
+    MaxAge(RequestId),
+    /// The lease of a save expires, or its record.
+    Save(RequestId),
 }
 
 /// A node's ended boot epochs.

@@ -25,6 +25,12 @@ pub enum EndReason {
     Operator,
     /// It waited in a full queue, and its user had the most opens there. From format 8 on.
     QueueFull,
+    /// It has reached its version's `--max-age`. This and the following reasons need format 14.
+    MaxAge,
+    /// Its sidecar's `--restore` has failed.
+    RestoreFailed,
+    /// An operator ended it, and its state is not saved.
+    Discarded,
 }
 
 /// The texts of an [`EndReason`]. Programs read the first two, so they can't change.
@@ -39,7 +45,7 @@ pub struct EndTexts {
 }
 
 impl EndReason {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 13] = [
         Self::Released,
         Self::Expired,
         Self::WorkerLost,
@@ -50,6 +56,9 @@ impl EndReason {
         Self::NodeLost,
         Self::Operator,
         Self::QueueFull,
+        Self::MaxAge,
+        Self::RestoreFailed,
+        Self::Discarded,
     ];
 
     /// Its spellings.
@@ -90,6 +99,21 @@ impl EndReason {
                 "node_lost",
                 "node lost",
                 "the node at which it waited for a slot was lost",
+            ),
+            Self::MaxAge => (
+                "max_age",
+                "max age",
+                "it reached the maximum age of its version (--max-age)",
+            ),
+            Self::RestoreFailed => (
+                "restore_failed",
+                "restore failed",
+                "its sidecar's --restore failed",
+            ),
+            Self::Discarded => (
+                "discarded",
+                "discarded",
+                "an operator ended it, and discarded its state",
             ),
             Self::Operator => ("operator", "operator", "an operator ended it"),
             Self::QueueFull => (

@@ -31,6 +31,8 @@ impl Step<'_> {
                 Due::Leaving(id) => self.end_takeable(id),
                 Due::Awaited(id) => self.state.set_awaited(id, crate::machine::Clock(0)),
                 Due::Restart(id) => self.restart_due(id),
+                Due::MaxAge(id) => self.end_too_old(id),
+                Due::Save(id) => self.save_due(id),
             }
         }
         Reply::Done
@@ -66,6 +68,21 @@ impl Step<'_> {
         };
         self.finish(id, reason);
         self.serve(version);
+    }
+
+    fn end_too_old(&mut self, id: RequestId) {
+        if let Some(version) = self.state.sessions.get(&id).map(|session| session.version) {
+            let is_live = self.state.session(id).is_some();
+            self.finish(
+                id,
+                if is_live {
+                    EndReason::MaxAge
+                } else {
+                    EndReason::WorkerLost
+                },
+            );
+            self.serve(version);
+        }
     }
 
     /// Ends the preemptible sessions of a draining worker, so that it can exit.
@@ -166,6 +183,7 @@ impl Step<'_> {
             reason
         };
         self.keep_name(id, reason);
+        self.begin_save(id, reason);
         let name = self.state.name_of(id).cloned();
         let account = self
             .state

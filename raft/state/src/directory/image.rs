@@ -97,7 +97,8 @@ macro_rules! sections {
     ($section:ident, $state:ident, $split:ident) => {
         $section!(
             1: $state.rankings, 2: $state.claims, 3: $split.spares, 4: $split.terms, 5: $split.awaited,
-            6: $state.restarts, 7: $split.servers, 8: $split.session_fields, 9: $split.worker_fields
+            6: $state.restarts, 7: $split.servers, 8: $split.session_fields, 9: $split.worker_fields,
+            10: $state.saves
         )
     };
 }

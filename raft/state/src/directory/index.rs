@@ -284,6 +284,8 @@ impl Indexes {
         self.moved(Due::Session(id), old.due, new.due);
         let [awaited, next] = [before, after].map(|one| one.map_or(Clock(0), |one| one.awaited));
         self.awaited_changed(id, awaited, next);
+        let [too_old, next] = [before, after].map(|one| one?.too_old_at());
+        self.moved(Due::MaxAge(id), too_old, next);
         if old.queue != new.queue {
             self.position_changed(id, old.queue, new.queue);
         }
@@ -483,7 +485,9 @@ impl Indexes {
             | Due::Lost(_)
             | Due::Leaving(_)
             | Due::Awaited(_)
-            | Due::Restart(_) => {
+            | Due::Restart(_)
+            | Due::MaxAge(_)
+            | Due::Save(_) => {
                 replace(&mut self.due, what, old, new);
             }
         }

@@ -32,6 +32,8 @@ mod read;
 mod records;
 mod recycle;
 pub mod released;
+mod save_reports;
+pub mod saves;
 pub mod session;
 mod sidecar;
 mod terms;
@@ -98,6 +100,7 @@ pub struct Directory {
     users: users::Users,
     rankings: ranking::Rankings,
     restarts: recycle::Restarts,
+    saves: saves::Saves,
     indexes: Indexes,
     /// The format of the entry that is being applied. Not part of snapshots.
     format: u16,
@@ -242,6 +245,12 @@ impl Step<'_> {
             Command::ClaimName { claim, id } => self.claim_for(id, claim),
             Command::ReleaseClaims(claims) => self.release_claims(claims),
             Command::FenceNames { function, epoch } => self.fence_names(function, epoch),
+            Command::ReportSaves(report) => self.report_saves(*report),
+            Command::DiscardSave { id } => self.discard_save(id),
+            Command::AssignSerial { at_least } => {
+                self.serial(saves::Serial::Next(at_least));
+                Reply::Done
+            }
             Command::OpenWhole(open) => self.open_with(open.0),
             Command::OpenRanked(open) => self.open_with(*open),
             Command::OpenKeepingNamed(open) => self.open_with(RankedOpen {
@@ -340,6 +349,7 @@ impl Directory {
             users: users::Users::default(),
             rankings: ranking::Rankings::default(),
             restarts: OrdMap::new(),
+            saves: saves::Saves::default(),
             indexes: Indexes::default(),
             format: FORMAT,
             entry: (0, 0),

@@ -80,14 +80,15 @@ impl Step<'_> {
         if self.state.has_retired(name.function, epoch) {
             return Err(Reply::Stale);
         }
-        if self
-            .state
-            .claim(&name, caller)
-            .is_some_and(|other| other.id != id)
+        let claim = self.state.claim(&name, caller);
+        let scoped = (name, private.then_some(caller));
+        let unswept = self.state.indexes.names.get(&scoped);
+        if claim.is_some_and(|other| other.id != id)
+            || unswept.is_some_and(|other| self.state.is_saving(*other))
         {
             return Err(Reply::InUse);
         }
-        Ok(Some((name, private.then_some(caller))))
+        Ok(Some(scoped))
     }
 
     /// Rejects further names of this epoch, unless the function has named sessions.

@@ -36,6 +36,8 @@ impl Step<'_> {
             ranking,
             trial,
             keeps_named,
+            serial,
+            max_age_ms,
         } = ranked;
         let OpenOptions {
             pack,
@@ -60,8 +62,11 @@ impl Step<'_> {
             return Reply::Shared(other.id);
         }
         self.packs = pack;
+        let mut opening = self.opening(open, user);
+        opening.session.serial = serial.map_or(0, |source| self.serial(source));
+        opening.session.max_age_ms = max_age_ms;
         let reply = self.open(
-            self.opening(open, user),
+            opening,
             &Targets {
                 avoided: avoid,
                 ranking,

@@ -48,7 +48,7 @@ impl Directory {
         (pool.recyclable + self.restarts(version)).saturating_sub(pool.queued)
     }
 
-    fn set_restart(&mut self, key: (VersionId, WorkerId), restart: Option<Restart>) {
+    pub(super) fn set_restart(&mut self, key: (VersionId, WorkerId), restart: Option<Restart>) {
         let before = match restart {
             Some(restart) => self.restarts.insert(key, restart),
             None => self.restarts.remove(&key),

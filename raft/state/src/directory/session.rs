@@ -30,7 +30,7 @@ pub use super::precedence::{Class, ClientHistory};
 use super::{EndedBoots, Found, Step};
 use crate::format::{
     ACCESS_FORMAT, IDENTIFIED_FORMAT, ISOLATION_FORMAT, LEFT_FORMAT, RESERVATION_FORMAT,
-    SPARED_NAMES_FORMAT,
+    SPARED_NAMES_FORMAT, WHOLE_RECORDS_FORMAT,
 };
 use crate::machine::Clock;
 use crate::maps::SortedMap;
@@ -102,6 +102,12 @@ record! {
         envelope_key: Option<Arc<EnvelopeKey>> => EnvelopeKey(ISOLATION_FORMAT),
         /// The time until which it does not yield to its user's other clients, under a per-user limit; 0 for none.
         awaited: Clock => Awaited(RESERVATION_FORMAT),
+        /// Its [serial](super::saves::StateId); 0 unless its version has `--saved`.
+        serial: u64 => Serial(WHOLE_RECORDS_FORMAT),
+        /// Its sidecar has reported the restore of its state.
+        is_restored: bool => IsRestored(WHOLE_RECORDS_FORMAT),
+        /// It ends this long after `opened`, in milliseconds; 0 for no limit. The time in the queue is added when it gets its slot.
+        max_age_ms: u64 => MaxAgeMs(WHOLE_RECORDS_FORMAT),
     }
 }
 
@@ -214,6 +220,12 @@ impl Session {
     /// Whether its record shows a connection at some node. Ended boot epochs still count here.
     pub(super) fn is_entered(&self) -> bool {
         matches!(self.state, State::Bound(_) | State::BoundAgain(..))
+    }
+
+    /// The time at which it reaches its maximum age.
+    pub(super) fn too_old_at(&self) -> Option<Clock> {
+        (self.max_age_ms > 0 && self.binding().is_some())
+            .then(|| self.opened.after(Duration::from_millis(self.max_age_ms)))
     }
 
     /// Whether it is preemptible, so that its slot counts as free.
@@ -434,6 +446,9 @@ impl Session {
         protect: Duration,
     ) -> Session {
         self.note(at, seq, !self.absorbed);
+        if self.max_age_ms > 0 {
+            self.max_age_ms += now.since(self.opened).as_millis() as u64;
+        }
         self.state = if self.absorbed {
             let hold = self.held(now, HoldCause::Unclean);
             let until = hold.until.max(now.after(protect));

@@ -13,9 +13,12 @@
 //! [`super::dormant`] the time after it.
 
 use super::command::{DrainReason, Effect, EndReason, Reply, SidecarHost, Terms};
+use super::save_reports::Trouble;
 use super::sidecar::Contact;
 use super::{EndedBoots, Step};
-use crate::format::{ACCESS_FORMAT, ISOLATION_FORMAT, RESERVATION_FORMAT, SCHEDULER_FORMAT};
+use crate::format::{
+    ACCESS_FORMAT, ISOLATION_FORMAT, RESERVATION_FORMAT, SCHEDULER_FORMAT, WHOLE_RECORDS_FORMAT,
+};
 use crate::machine::{Clock, SLOTS_MAX};
 use crate::maps::SortedMap;
 use crate::record::record;
@@ -82,6 +85,10 @@ record! {
         terms: Option<Terms> => Terms(RESERVATION_FORMAT),
         /// The address of its server on its machine, if its sidecar has reported it.
         server: Option<Arc<str>> => Server(RESERVATION_FORMAT),
+        /// Identifies its sidecar's process, if that restores and saves its sessions.
+        saver: Option<u64> => Saver(WHOLE_RECORDS_FORMAT),
+        /// The restores and saves of that sidecar that fail or are slow.
+        troubles: Vec<Trouble> => Troubles(WHOLE_RECORDS_FORMAT),
     }
 }
 

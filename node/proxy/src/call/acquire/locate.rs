@@ -484,14 +484,17 @@ impl<J: SessionService> Lookup<'_, J> {
         Box::pin(self.join_after_outage(id, fault)).await
     }
 
-    /// Keeps waiting for an unreachable worker, or else returns the error of the first attempt.
+    /// Keeps waiting for an unreachable worker or a restore, or else returns the error of the first attempt.
     async fn join_after_outage(
         &self,
         id: RequestId,
         fault: Fault,
     ) -> Result<Option<Located<J::Handle>>, Fault> {
         let sessions = &self.cx.sessions;
-        let deadline = sessions.outage_deadline(id, self.request.began, self.head.timeout);
+        let is_restoring = fault == Fault::NoWorkerInTime && sessions.is_restoring(id);
+        let deadline = sessions
+            .outage_deadline(id, self.request.began, self.head.timeout)
+            .max(is_restoring.then(|| self.request.latest_deadline()));
         let later = Self {
             request: CallRequest {
                 deadline: deadline.ok_or(fault)?,

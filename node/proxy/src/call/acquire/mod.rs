@@ -266,7 +266,19 @@ fn explain_timeout<J: SessionService>(mut error: CallError, lookup: &Lookup<'_, 
         .iter()
         .any(|one| !catalog.stateless(one.id));
     let is_resume = lookup.head.session != Wanted::Any && has_sessions;
-    if error.fault == Fault::NoWorkerInTime && error.session.is_none() && !is_resume {
+    let sessions = &lookup.cx.sessions;
+    if error.fault != Fault::NoWorkerInTime {
+        return error;
+    }
+    if sessions.awaits_save(&lookup.request) {
+        error.reason = Reason::Public("the save of this name's previous session has not finished");
+    } else if error
+        .session
+        .or_else(|| sessions.shared(&lookup.request))
+        .is_some_and(|id| sessions.is_restoring(id))
+    {
+        error.reason = Reason::Public("the restore of this session has not finished");
+    } else if error.session.is_none() && !is_resume {
         error.reason = Reason::Timeout(lookup.cx.balancer.explain(&lookup.request));
     }
     error

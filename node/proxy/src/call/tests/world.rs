@@ -206,6 +206,14 @@ impl SessionService for Fake {
         None
     }
 
+    fn is_restoring(&self, _id: RequestId) -> bool {
+        false
+    }
+
+    fn awaits_save(&self, _request: &CallRequest) -> bool {
+        false
+    }
+
     fn is_dormant(&self, _: RequestId) -> bool {
         false
     }

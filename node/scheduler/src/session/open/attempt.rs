@@ -15,6 +15,7 @@ use pontoon_proto::id::{GroupId, NodeBoot, RegionId, VersionId};
 use pontoon_raft::catalog::command::Version;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{self, Binding, Command, OpenOptions, RankedOpen};
+use pontoon_raft::directory::saves::Serial;
 use pontoon_raft::machine::{Clock, Machine as _};
 use pontoon_tunnel::Target;
 use std::ops::ControlFlow;
@@ -49,8 +50,14 @@ impl Sessions {
         let envelope_key = options.envelope_key;
         // A tombstone that revokes the claim is written later than this, so it outlasts every copy of the open (H-12).
         let asked = placement.group.state().clock();
+        let mut serial = placement
+            .version
+            .saved
+            .then(|| Serial::Next(self.lowest_serial()));
         if let Some(grant) = &grant
-            && !guard.claim(open.request, grant, &mut options).await?
+            && !guard
+                .claim(open.request, grant, &mut options, &mut serial)
+                .await?
         {
             return Ok(guard.abandon(RetryReason::NoSlot));
         }
@@ -73,6 +80,8 @@ impl Sessions {
             ranking: placement.ranking,
             trial,
             keeps_named: placement.keeps_named,
+            serial,
+            max_age_ms: placement.version.max_age_ms,
         };
         let command = ranked.into_command(self.0.cluster.catalog().state().has_whole_records());
         let command = match &grant {
@@ -128,6 +137,7 @@ impl OpenGuard<'_> {
         request: &CallRequest,
         grant: &NameGrant,
         options: &mut OpenOptions,
+        serial: &mut Option<Serial>,
     ) -> Result<bool, Fault> {
         let Some(claim) = &mut options.name else {
             return Ok(true);
@@ -138,7 +148,7 @@ impl OpenGuard<'_> {
         }
         let claimed = self
             .sessions
-            .claim_name(request, grant, claim.clone(), self.id);
+            .claim_name(request, grant, claim.clone(), self.id, serial);
         self.has_claim = Box::pin(claimed).await?;
         Ok(self.has_claim)
     }

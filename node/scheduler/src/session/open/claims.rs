@@ -6,7 +6,7 @@
 use super::Sessions;
 use crate::admission::CallRequest;
 use futures::future::try_join_all;
-use pontoon_net::clock;
+use pontoon_net::{clock, tasks};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RegionId, RequestId};
 use pontoon_raft::catalog::{Catalog, NameRegion};
@@ -14,6 +14,7 @@ use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{
     Binding, Claim, Command, EndReason, Name, NameClaim, Reply,
 };
+use pontoon_raft::directory::saves::{Phase, Serial};
 use pontoon_raft::group::Group;
 use pontoon_raft::wakes;
 use pontoon_tunnel::timeouts;
@@ -27,6 +28,9 @@ const OPENS_WITHIN: Duration = Duration::from_secs(2);
 
 /// How often it checks for that session.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How often an open that waits for a save extends its deadline.
+const SAVE_CHECK: Duration = Duration::from_millis(500);
 
 /// The time after which a reachable sidecar knows of the end of a session. By then, a partitioned one counts as unreachable.
 const NOTICED_WITHIN: Duration = Duration::from_secs(15);
@@ -62,6 +66,10 @@ impl NameGrant {
 /// The state of a claim's session, by the local replica.
 enum Claimed {
     Live,
+    /// It has ended, and its state is not saved yet.
+    Saving(Group<Directory>),
+    /// Its name no longer waits for its save. The claim shows a returning sidecar that no open has happened since.
+    Overdue(Group<Directory>),
     /// It has ended, but a partitioned node may still serve it.
     Ending(Group<Directory>, Binding, EndReason),
     Obsolete,
@@ -105,6 +113,17 @@ impl Sessions {
             let id = claim.id;
             match self.claimed(claim) {
                 Claimed::Obsolete => continue,
+                Claimed::Overdue(group) => {
+                    if group.id() != home.id() {
+                        // If that fails, the name's later opens only wait for a save that they don't need.
+                        let claims = vec![claim.clone()];
+                        let release = async move {
+                            propose_batches(&group, claims, Command::ReleaseClaims).await
+                        };
+                        tasks::spawn(tasks::Kind::Worker, "claim release", release);
+                    }
+                    continue;
+                }
                 Claimed::Ending(group, binding, reason) => {
                     let until = request.deadline.min(clock::now() + CONFIRM_TIMEOUT);
                     if self
@@ -112,6 +131,13 @@ impl Sessions {
                         .await
                     {
                         continue;
+                    }
+                }
+                Claimed::Saving(group) => {
+                    let mut applied = group.changed();
+                    if group.state().is_saving(id) {
+                        let _or_check_again =
+                            clock::within(request.left().min(SAVE_CHECK), applied.changed()).await;
                     }
                 }
                 Claimed::Unknown(region)
@@ -153,16 +179,48 @@ impl Sessions {
         try_join_all(fences).await.map(drop)
     }
 
-    /// Claims a name for a session in another region. Returns false if another open has claimed it first.
+    /// Whether a request's name waits for the save of its previous session, by the local replicas (C-SAV-3).
+    pub(in crate::session) fn name_awaits_save(&self, request: &CallRequest) -> bool {
+        let Some(name) = &request.name else {
+            return false;
+        };
+        self.0.cluster.regions().into_iter().any(|(_, group)| {
+            let state = group.state();
+            state
+                .claim(name, request.owner)
+                .is_some_and(|claim| state.is_saving(claim.id))
+        })
+    }
+
+    /// The lowest serial for a new session (C-SAV-5). The time keeps serials ascending if directories have lost their state.
+    pub(super) fn lowest_serial(&self) -> u64 {
+        let known = self.0.cluster.regions().into_iter();
+        known
+            .map(|(_, group)| group.state().last_serial() + 1)
+            .fold(clock::unix_ms(), u64::max)
+    }
+
+    /// Claims a name for a session in another region, and has its `serial` assigned. Returns false if another open has claimed it
+    /// first.
     pub(super) async fn claim_name(
         &self,
         request: &CallRequest,
         grant: &NameGrant,
         claim: NameClaim,
         id: RequestId,
+        serial: &mut Option<Serial>,
     ) -> Result<bool, Fault> {
         let home = &grant.home;
-        let command = &grant.releasing(Command::ClaimName { claim, id });
+        let mut command = Command::ClaimName { claim, id };
+        if let Some(Serial::Next(at_least)) = *serial {
+            command = Command::All(vec![Command::AssignSerial { at_least }, command]);
+        }
+        let command = &grant.releasing(command);
+        if let Some(serial) = serial {
+            let reply = self.commit(home, command.clone(), request).await?;
+            *serial = Serial::Assigned(home.state().last_serial());
+            return Ok(reply == Reply::Done);
+        }
         let propose = |within| async move {
             let proposed = home.propose(command.clone(), within).await.ok()?;
             if proposed.reply != Reply::Done {
@@ -194,6 +252,14 @@ impl Sessions {
         let state = group.state();
         if state.session(id).is_some() {
             return Claimed::Live;
+        }
+        if state.is_saving(id) {
+            return Claimed::Saving(group);
+        }
+        match state.save(id).map(|save| save.phase) {
+            Some(Phase::Overdue) => return Claimed::Overdue(group),
+            Some(_) => return Claimed::Obsolete,
+            None => {}
         }
         let Some((binding, reason)) = end else {
             // If its end may be unnoticed, its own directory has another claim for that.
@@ -247,7 +313,7 @@ impl Sessions {
                     .or_default()
                     .push(Command::CancelOpen { id }),
                 Claimed::Unknown(_) => unknown.push(id),
-                Claimed::Live | Claimed::Ending(..) => {}
+                Claimed::Live | Claimed::Saving(_) | Claimed::Overdue(_) | Claimed::Ending(..) => {}
             }
             if number % BATCH_MAX == BATCH_MAX - 1 {
                 tokio::task::yield_now().await;

@@ -200,6 +200,18 @@ impl<'a> OpenGuard<'a> {
                     tunnel,
                 })));
             }
+            Err(error)
+                if error == TunnelError::RestoreFailed
+                    || self.group.state().ended(target.id) == Some(EndReason::RestoreFailed) =>
+            {
+                // The next call must not find this session.
+                let end = Command::End {
+                    id: target.id,
+                    reason: EndReason::RestoreFailed,
+                };
+                let _or_by_the_sidecar = self.sessions.commit(&self.group, end, request).await;
+                Fault::RestoreFailed
+            }
             Err(TunnelError::Full) => Fault::RateExceeded,
             Err(TunnelError::Http1Only) => {
                 self.sessions
@@ -211,7 +223,7 @@ impl<'a> OpenGuard<'a> {
                 }
                 Fault::WorkerSpeaksHttp1
             }
-            Err(TunnelError::Busy | TunnelError::Releasing) => {
+            Err(TunnelError::Busy | TunnelError::Releasing | TunnelError::Restoring) => {
                 return self.cancel(request, RetryReason::NoSlot).await;
             }
             // The caller's deadline came before the worker's, so the worker is not to blame.
@@ -229,7 +241,7 @@ impl<'a> OpenGuard<'a> {
         Err(fault)
     }
 
-    /// Dials the first tunnel. While the worker is releasing an earlier session, the open keeps its slot, so that it preempts no
+    /// Dials the first tunnel. While the worker is releasing an earlier session or restoring this one, the open keeps its slot, so that it preempts no
     /// other, unless another worker has an unused one.
     async fn first_tunnel(
         &mut self,
@@ -248,11 +260,12 @@ impl<'a> OpenGuard<'a> {
                 .upstream
                 .first_tunnel(target, first, self.speculative.take())
                 .await;
-            if !matches!(dialed, Err(TunnelError::Releasing)) {
+            if !matches!(dialed, Err(TunnelError::Releasing | TunnelError::Restoring)) {
                 return dialed;
             }
             request.deadline = request.wait_limits.extended(request.deadline, clock::now());
-            if !request.releasing.contains(&worker) {
+            if matches!(dialed, Err(TunnelError::Releasing)) && !request.releasing.contains(&worker)
+            {
                 request.releasing.push(worker);
             }
             if request.left().is_zero()

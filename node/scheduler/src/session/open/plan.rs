@@ -104,6 +104,8 @@ mod tests {
 
     fn open(ranking: Ranking) -> RankedOpen {
         RankedOpen {
+            serial: None,
+            max_age_ms: 0,
             open: Open {
                 id: id(),
                 tenant: TenantId::from_random([2; 16]),

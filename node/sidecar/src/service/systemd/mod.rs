@@ -509,6 +509,8 @@ fn apply(
                     .is_none_or(|(old, _)| token(&old) == token(&plan))
             {
                 "Restarting the sidecar, once its calls have ended."
+            } else if options.save.is_some() {
+                "Restarting the sidecar. Its sessions are saved, and their users move to other workers."
             } else if findings.is_identified && options.on_end.is_none() && is_unchanged {
                 "Restarting the sidecar. Its sessions are kept."
             } else {

@@ -180,6 +180,8 @@ impl<'a> Control<'a> {
             exclusive: !grant.stateless,
             spare_after_ms: hello.spare_after_ms,
             terms: self.terms(),
+            saver: hello.saver,
+            is_drained: hello.is_drained,
             per_user: directories
                 .per_user(grant.version)
                 .filter(|_| !grant.stateless),
@@ -218,8 +220,12 @@ impl<'a> Control<'a> {
     /// Proposes the version's number of slots if the worker has another. Only the first of the worker's nodes does.
     pub(super) fn sync_slots(&mut self) {
         self.hello.refresh_slots(&*self.port.directories);
-        let (worker, slots, Some(replica)) = (self.hello.worker, self.hello.slots, self.replica())
-        else {
+        let slots = self
+            .hello
+            .slots
+            .saturating_sub(self.saves.blocked_slots())
+            .max(1);
+        let (worker, Some(replica)) = (self.hello.worker, self.replica()) else {
             return;
         };
         if let Some(known) = replica.worker(worker)

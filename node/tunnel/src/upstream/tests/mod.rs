@@ -78,6 +78,7 @@ impl Group {
             cut_off: Mutex::default(),
             far: Mutex::default(),
             grant: Grant {
+                is_saved: false,
                 is_openai: false,
                 tenant: TenantId::from_random([1; 16]),
                 function: FunctionId::from_random([2; 16]),

@@ -131,6 +131,7 @@ async fn ended_sessions() -> (String, Arc<Mutex<Vec<String>>>) {
 pub(super) fn settings(worker: &Worker, nodes: &[&Node]) -> Settings {
     Settings {
         grpc_worker: None,
+        saves: None,
         worker: Target::parse(&worker.address, None, None).unwrap(),
         host: None,
         transport: Arc::new(

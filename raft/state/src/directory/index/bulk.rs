@@ -61,6 +61,7 @@ impl Indexes {
                 indexes.tally.add(session.tenant, session.version);
             }
             indexes.awaited_changed(session.id, Clock(0), session.awaited);
+            indexes.moved(Due::MaxAge(session.id), None, session.too_old_at());
             indexes.names.extend(
                 session
                     .name
@@ -81,6 +82,9 @@ impl Indexes {
         }
         for (&(_, id), restart) in &state.restarts {
             indexes.moved(Due::Restart(id), None, Some(restart.due));
+        }
+        for (&id, save) in &state.saves.by_session {
+            indexes.moved(Due::Save(id), None, Some(save.deadline));
         }
         for (&id, &until) in &state.lost {
             indexes.moved(Due::Lost(id), None, Some(until));

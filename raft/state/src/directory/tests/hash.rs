@@ -81,6 +81,7 @@ fn a_bit_in_any_record_changes_the_state_hash() {
         users: _,
         rankings: _,
         restarts: _,
+        saves: _,
         indexes: _,
         format: _,
         entry: _,

@@ -214,6 +214,8 @@ fn commands() -> Vec<Command> {
             ranking: ranking(&[], &[2]),
             trial: None,
             keeps_named: false,
+            serial: None,
+            max_age_ms: 0,
         })),
         Command::SetServer {
             worker: super::script::worker(1),

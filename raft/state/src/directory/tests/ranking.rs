@@ -30,6 +30,8 @@ pub(super) fn open_ranked(
     };
     Command::OpenRanked(Box::new(RankedOpen {
         keeps_named: false,
+        serial: None,
+        max_age_ms: 0,
         open,
         options: OpenOptions::default(),
         ranking,
