@@ -60,12 +60,15 @@ pub struct Options {
     /// Run only partitions of regions that are up to 400 ms apart, which sessions must survive
     #[arg(long, conflicts_with_all = ["bug", "pool", "names", "detours", "outages", "sessions"])]
     pub partitions: bool,
+    /// Run only sessions whose state is saved, with failing storage, restarts and partitions
+    #[arg(long, conflicts_with_all = ["bug", "pool", "names", "detours", "outages", "sessions", "partitions"])]
+    pub saves: bool,
     /// Print the log of all processes to stderr, with a filter such as info,pontoon_scheduler=debug
     #[arg(long, requires = "seed", conflicts_with = "seeds")]
     pub log: Option<String>,
     /// File in which the event counters of mixed seeds add up over several commands, for the limits that need 1,000 seeds
     #[arg(long, value_name = "PATH", requires = "seeds",
-          conflicts_with_all = ["bug", "pool", "names", "detours", "outages", "sessions", "partitions"])]
+          conflicts_with_all = ["bug", "pool", "names", "detours", "outages", "sessions", "partitions", "saves"])]
     pub coverage: Option<PathBuf>,
     /// Number of concurrent runs
     #[arg(long, default_value_t = 2)]
@@ -124,6 +127,7 @@ fn run_in_process(seed: u64, options: &Options) -> Result<Verdict, Error> {
         outages,
         sessions,
         partitions,
+        saves,
         ..
     } = *options;
     let run = move || {
@@ -133,6 +137,8 @@ fn run_in_process(seed: u64, options: &Options) -> Result<Verdict, Error> {
             super::run_scenario(seed, shared, super::names::check)
         } else if sessions {
             super::run_scenario(seed, shared, super::sessions::check)
+        } else if saves {
+            super::run_scenario(seed, shared, super::saves::check)
         } else if partitions {
             super::run_scenario(seed, shared, super::partitions::check)
         } else if detours {
@@ -220,6 +226,7 @@ fn arguments(seed: u64, options: &Options) -> Vec<String> {
     arguments.extend(options.outages.then(|| "--outages".to_owned()));
     arguments.extend(options.sessions.then(|| "--sessions".to_owned()));
     arguments.extend(options.partitions.then(|| "--partitions".to_owned()));
+    arguments.extend(options.saves.then(|| "--saves".to_owned()));
     arguments
 }
 
@@ -301,7 +308,8 @@ fn describe_summary(mut summary: Summary, options: &Options) -> (String, Vec<Str
             || options.detours
             || options.outages
             || options.sessions
-            || options.partitions)
+            || options.partitions
+            || options.saves)
     {
         errors.extend(coverage.violations(options.coverage.is_some()));
     }

@@ -3,7 +3,7 @@
 //! A seed chooses the `deployment`, the load of the `clients`, the `faults`, the `cuts` of links and the actions of the
 //! `operator`. `consensus` and `replicas` check the nodes from inside during the run, `liveness` checks the recovery, and
 //! `history` checks what clients and workers have seen. Some runs end with a `pool` of workers under random load, or with `detours`. Runs for
-//! session `names`, for the lifetimes of `sessions`, for `partitions` and for `outages` have a cluster of their own. The second
+//! session `names`, for the lifetimes of `sessions`, for `saves`, for `partitions` and for `outages` have a cluster of their own. The second
 //! kind ends with graceful `stops` of workers. Any run may end with a check of the `findings`, through a `probe`.
 //! `command` runs many seeds, and `coverage` checks that they did enough.
 //! `docs/internals/simulation.md` lists the checks.
@@ -30,6 +30,7 @@ mod probe;
 mod random;
 mod replicas;
 mod responses;
+mod saves;
 mod sessions;
 mod stops;
 mod transport;
