@@ -92,7 +92,8 @@ def marimo(chromium: browser.Browser, command: str) -> None:
             return bool(output.is_visible())
 
         wait_until("the cell has an output", has_output)
-        return Path(output.inner_text().strip()).parent.name
+        # The machine's directory has that of the run, which has TMPDIR.
+        return Path(output.inner_text().strip()).parents[2].name
 
     machines = {work("ada"), work("bob")}
     require(machines == set(WORKERS), f"the cells ran on {machines}")
