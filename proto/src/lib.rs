@@ -30,6 +30,7 @@ mod names;
 pub mod protocols;
 pub mod proxy_header;
 pub mod reload;
+mod search;
 pub mod sentences;
 pub mod ticket;
 pub mod trace;

@@ -47,6 +47,7 @@ impl Context {
                 .into(),
             limit,
             without_tunnels: false,
+            search: None,
         };
         let answers = self.ask_nodes(&question).await;
         Ok(self.merge_closes(answers, limit))

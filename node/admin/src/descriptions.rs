@@ -2,7 +2,10 @@
 //!
 //! The reason labels come from other nodes, whose build may be newer. An unknown label is shown unchanged.
 
-use pontoon_proto::peer::{Closed, Ended};
+use pontoon_proto::fault::Fault;
+use pontoon_proto::peer::session_event::Kind;
+use pontoon_proto::peer::{Closed, SessionEvent};
+use pontoon_raft::directory::command::EndCause;
 use pontoon_raft::directory::command::EndReason;
 
 /// Describes the reason label of an ended session.
@@ -10,12 +13,55 @@ pub(super) fn why(reason: &str) -> &str {
     EndReason::from_label(reason).map_or(reason, |known| known.texts().description)
 }
 
-/// Describes a session's end in one sentence.
-pub(super) fn ended(ended: &Ended, lasted_ms: u64) -> String {
-    let ago = span(ended.ago_ms);
-    let lasted = span(lasted_ms);
-    let why = why(&ended.reason);
-    format!("It ended {ago} ago, after {lasted}: {why}.")
+/// Describes the end of a session.
+pub(super) fn ended(ended: &SessionEvent, lasted_ms: u64) -> String {
+    format!(
+        "It ended {} ago, after {}: {}.",
+        span(ended.ago_ms),
+        span(lasted_ms),
+        why_ended(ended)
+    )
+}
+
+fn why_ended(ended: &SessionEvent) -> &str {
+    let cause = EndCause::ALL
+        .into_iter()
+        .map(EndCause::texts)
+        .find(|(label, _)| *label == ended.cause);
+    cause.map_or_else(|| why(&ended.reason), |(_, description)| description)
+}
+
+/// Describes why a call has got no session.
+pub(super) fn why_failed(failed: &SessionEvent) -> &str {
+    let fault = Fault::ALL
+        .into_iter()
+        .map(Fault::row)
+        .find(|row| row.label == failed.reason);
+    match &*failed.cause {
+        "busy" => "all slots stayed busy; add workers, or raise --queue",
+        "no_worker" => "no worker was ready",
+        "saving" => "the save of its name's previous session had not finished",
+        "restoring" => "its restore had not finished",
+        _ => fault.map_or(&failed.reason, |row| row.text),
+    }
+}
+
+/// Describes an event.
+pub(super) fn event(event: &SessionEvent) -> String {
+    let lasted = span(event.lasted_ms);
+    match event.kind() {
+        Kind::Opened => "the session opened".to_owned(),
+        Kind::Ended => format!("the session ended: {}", why_ended(event)),
+        Kind::Failed => format!(
+            "the session failed to open after {lasted}: {}",
+            why_failed(event)
+        ),
+        Kind::State => transfer(&event.reason).to_owned(),
+        Kind::Paused if event.cause.is_empty() => {
+            format!("the worker was unreachable for {lasted}, so its calls paused")
+        }
+        Kind::Paused => format!("the worker's sidecar restarted, which took {lasted}"),
+    }
 }
 
 /// Describes the result of a session's restore or save.
@@ -86,10 +132,10 @@ mod tests {
 
     #[test]
     fn o_why_1_known_reasons_are_described_and_unknown_labels_are_kept() {
-        let mut end = Ended {
+        let mut end = SessionEvent {
             reason: "worker_lost".into(),
             ago_ms: 5_000,
-            ..Ended::default()
+            ..SessionEvent::default()
         };
         let text = ended(&end, 60_000);
         assert!(text.starts_with("It ended 5 s ago, after 1 min 0 s: its worker was lost"));

@@ -1,18 +1,25 @@
 //! Explains a session's state and history, from the records of all nodes and of its home directory (contract O-WHY-1).
 
 use super::read::region_name;
-use super::{Context, GROUP_WAIT, descriptions, view};
+use super::{Context, GROUP_WAIT, descriptions, events, view};
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::{KeyId, RequestId, TenantId, VersionId, WorkerId};
-use pontoon_proto::peer::{Closed, ClosesReply, ClosesRequest, Ended, Refused, Transfer, Visit};
+use pontoon_proto::id::{RequestId, TenantId, VersionId, WorkerId};
+use pontoon_proto::peer::session_event::Kind;
+use pontoon_proto::peer::{Closed, ClosesReply, ClosesRequest, Refused, SessionEvent, Visit};
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::directory::command::Credential;
 use pontoon_raft::directory::{Directory, Session};
+use std::ops::RangeInclusive;
 use tonic::Status;
 
 /// Maximum number of events of each kind that one node reports.
 const EVENTS_MAX: u32 = 50;
+
+/// Maximum number of other sessions in an explanation.
+const OTHERS_MAX: usize = 20;
+
+/// A worker's death within this time of a session's end is shown with it, in milliseconds.
+const DEATH_WITHIN_MS: u64 = 15_000;
 
 /// The result of looking up the session in its home directory.
 enum HomeLookup {
@@ -26,7 +33,10 @@ enum HomeLookup {
 
 impl Context {
     pub(crate) async fn explain_session(&self, text: &str) -> Result<pb::Explanation, Status> {
-        let id = self.session_named(text).await?;
+        let id = match self.session_named(text).await {
+            Ok(id) if text.parse::<RequestId>().is_ok() => id,
+            named => self.latest_session(text, named).await?,
+        };
         let question = ClosesRequest {
             request_id: id.to_bytes().to_vec().into(),
             limit: EVENTS_MAX,
@@ -42,21 +52,131 @@ impl Context {
                 None => known.unheard.push(name),
             }
         }
+        events::merge(&mut known.events);
+        let period = known.period(&home);
         let mut explanation = known.explain(&catalog, id, home, clock::unix_ms());
-        if let (Some(region), Ok(id)) = (id.region(), explanation.worker_id.parse())
-            && let Some(directory) = self.cluster.region(region).map(|group| group.state())
-            && let Some(worker) = directory.worker(id)
-        {
-            explanation.worker = worker.name.to_string();
-            explanation.worker_host = directory
-                .sidecar_host(id)
-                .map(|host| host.name.clone())
-                .unwrap_or_default();
-        }
         if let Some(group) = id.region().and_then(|region| self.cluster.region(region)) {
             add_state(&mut explanation, &group.state(), id);
         }
+        let (of_worker, others) = tokio::join!(
+            self.worker_happenings(&explanation.worker_id, period),
+            self.other_sessions(&explanation)
+        );
+        explanation.happenings.extend(of_worker);
+        explanation.happenings.sort_by_key(|one| one.time_unix_ms);
+        explanation.others = others;
         Ok(explanation)
+    }
+
+    /// The live session with a name. Without one, the latest session or failed open with that name, or else of that user.
+    async fn latest_session(
+        &self,
+        text: &str,
+        named: Result<RequestId, Status>,
+    ) -> Result<RequestId, Status> {
+        let live = |name: &str, user: &str| {
+            let request = pb::ListSessionsRequest {
+                name: name.to_owned(),
+                user: user.to_owned(),
+                ..Default::default()
+            };
+            self.list_sessions(&request).map(|reply| reply.sessions)
+        };
+        if text.is_empty() || !live(text, "")?.is_empty() {
+            return named;
+        }
+        let events = self
+            .find_events(self.search(&format!("\"{text}\"")), EVENTS_MAX)
+            .await
+            .events;
+        let latest = |is_wanted: &dyn Fn(&SessionEvent) -> bool| {
+            RequestId::from_slice(&events.iter().find(|event| is_wanted(event))?.request_id)
+        };
+        let newest_live = live("", text)?
+            .into_iter()
+            .min_by_key(|session| session.age_ms);
+        let found = latest(&|event| event.name == text)
+            .or_else(|| newest_live?.request_id.parse().ok())
+            .or_else(|| latest(&|event| events::user(event) == text));
+        found.map_or(named, Ok)
+    }
+
+    /// The pauses and the death of a worker, within a session's `period` in milliseconds ago.
+    async fn worker_happenings(
+        &self,
+        worker: &str,
+        period: RangeInclusive<u64>,
+    ) -> Vec<pb::Happening> {
+        let Ok(worker) = worker.parse::<WorkerId>() else {
+            return Vec::new();
+        };
+        let request = ClosesRequest {
+            worker: worker.to_bytes().to_vec().into(),
+            limit: EVENTS_MAX,
+            without_tunnels: true,
+            ..Default::default()
+        };
+        let mut pauses = Vec::new();
+        let mut death = None;
+        for reply in self
+            .ask_nodes(&request)
+            .await
+            .into_iter()
+            .filter_map(|(_, reply)| reply)
+        {
+            pauses.extend(reply.events);
+            death = death.or(reply
+                .closed
+                .into_iter()
+                .find(|closed| closed.reason == "worker_dead"));
+        }
+        events::merge(&mut pauses);
+        pauses.retain(|pause| {
+            pause.ago_ms <= *period.end() && pause.ago_ms + pause.lasted_ms >= *period.start()
+        });
+        let death = death
+            .filter(|closed| closed.ago_ms.abs_diff(*period.start()) < DEATH_WITHIN_MS)
+            .map(|closed| pb::Happening {
+                time_unix_ms: clock::unix_ms().saturating_sub(closed.ago_ms),
+                what: "worker".to_owned(),
+                text: format!("the worker's sidecar reported: {}", closed.text),
+                ..Default::default()
+            });
+        pauses.iter().map(happening).chain(death).collect()
+    }
+
+    /// The ends and failed opens of the other sessions with a session's name, or of its user if it has none.
+    async fn other_sessions(&self, of: &pb::Explanation) -> Vec<pb::SessionEvent> {
+        let user =
+            pontoon_auth::user_name(&of.subject, Some(&of.key_id).filter(|id| !id.is_empty()));
+        let text = if of.name.is_empty() { &user } else { &of.name };
+        if text.is_empty() {
+            return Vec::new();
+        }
+        let events = self
+            .find_events(self.search(&format!("\"{text}\"")), EVENTS_MAX)
+            .await
+            .events;
+        let catalog = self.catalog();
+        let is_wanted = |event: &&SessionEvent| {
+            let tenant = TenantId::from_slice(&event.tenant).and_then(|id| catalog.tenant(id));
+            // With `--session-key subject`, a name ends with a space, and keys without a subject have the same one.
+            let is_same = if of.name.is_empty() {
+                events::user(event) == user
+            } else {
+                event.name == of.name
+                    && event.function_name == of.qualified_function
+                    && (!of.name.ends_with(' ') || events::user(event) == user)
+            };
+            is_same
+                && matches!(event.kind(), Kind::Ended | Kind::Failed)
+                && tenant.is_none_or(|tenant| tenant.name == of.tenant)
+        };
+        let others = events.iter().filter(is_wanted).map(events::describe);
+        others
+            .filter(|event| event.request_id != of.request_id)
+            .take(OTHERS_MAX)
+            .collect()
     }
 
     async fn ask_home(&self, id: RequestId) -> HomeLookup {
@@ -88,9 +208,8 @@ struct Known {
     visits: Vec<(String, Visit)>,
     tunnels: Vec<(String, Closed)>,
     refused: Vec<(String, Refused)>,
-    ended: Option<Ended>,
-    /// The results of its restore and save, newest first.
-    transfers: Vec<Transfer>,
+    /// Newest first, once they are merged.
+    events: Vec<SessionEvent>,
     unheard: Vec<String>,
 }
 
@@ -105,10 +224,24 @@ impl Known {
         let is_notable = |closed: &Closed| !matches!(&*closed.reason, "released" | "session_ended");
         let tunnels = answer.closed.into_iter().filter(is_notable).collect();
         self.tunnels.extend(of(node, tunnels));
-        // All voters of the directory record the same end.
-        self.ended = self.ended.take().or(answer.ended.into_iter().next());
-        if answer.transfers.len() > self.transfers.len() {
-            self.transfers = answer.transfers;
+        self.events
+            .extend(answer.ended.into_iter().chain(answer.events));
+    }
+
+    fn last(&self, kind: Kind) -> Option<&SessionEvent> {
+        self.events.iter().find(|event| event.kind() == kind)
+    }
+
+    /// The session's end and its start, in milliseconds ago.
+    fn period(&self, home: &HomeLookup) -> RangeInclusive<u64> {
+        match (home, self.last(Kind::Ended)) {
+            (HomeLookup::Exists(session), _) => {
+                0..=session
+                    .age_ms
+                    .max(self.last(Kind::Opened).map_or(0, |opened| opened.ago_ms))
+            }
+            (_, Some(ended)) => ended.ago_ms..=ended.ago_ms + self.lasted_ms(ended),
+            _ => 0..=self.last(Kind::Opened).map_or(0, |opened| opened.ago_ms),
         }
     }
 
@@ -139,29 +272,37 @@ impl Known {
             );
             set_worker(&mut explanation, &visit.worker, visit.slot);
         }
-        if let Some(ended) = &self.ended {
-            set_worker(&mut explanation, &ended.worker, ended.slot);
-            explanation.worker.clone_from(&ended.worker_name);
-            explanation.reason.clone_from(&ended.reason);
-            explanation.name.clone_from(&ended.name);
+        if let Some(event) = self
+            .events
+            .iter()
+            .find(|event| event.kind() != Kind::State)
+            .or(self.events.first())
+        {
+            set_worker(&mut explanation, &event.worker, event.slot);
+            explanation.worker.clone_from(&event.worker_name);
+            explanation.worker_host.clone_from(&event.worker_host);
+            explanation.reason.clone_from(&event.reason);
+            explanation.cause.clone_from(&event.cause);
+            explanation.name.clone_from(&event.name);
             set_tenant(
                 &mut explanation,
                 catalog,
-                TenantId::from_slice(&ended.tenant),
+                TenantId::from_slice(&event.tenant),
             );
-            let credential = Credential {
-                key: KeyId::from_slice(&ended.key),
-                subject: Some(&*ended.subject)
-                    .filter(|subject| !subject.is_empty())
-                    .map(Into::into),
-            };
-            explanation.subject = view::subject(catalog, &credential).to_owned();
-            explanation.key_id = view::id_text(&ended.key);
+            set_version(
+                &mut explanation,
+                catalog,
+                VersionId::from_slice(&event.version),
+            );
+            explanation.subject.clone_from(&event.subject);
+            explanation.key_id = view::id_text(&event.key);
         }
-        let (state, summary) = match (&home, &self.ended) {
+        let (state, summary) = match (&home, self.last(Kind::Ended)) {
             (HomeLookup::Exists(session), _) => {
                 set_tenant(&mut explanation, catalog, session.tenant_id.parse().ok());
                 explanation.name.clone_from(&session.name);
+                explanation.worker.clone_from(&session.worker);
+                explanation.worker_host.clone_from(&session.worker_host);
                 explanation.subject = session.subject.clone();
                 explanation.key_id = session.key_id.clone();
                 set_version(&mut explanation, catalog, session.version_id.parse().ok());
@@ -171,13 +312,23 @@ impl Known {
                 (&*session.state, self.lives(session))
             }
             (_, Some(ended)) => ("ended", descriptions::ended(ended, self.lasted_ms(ended))),
+            _ if let Some(failed) = self.last(Kind::Failed) => {
+                let [ago, waited] = [failed.ago_ms, failed.lasted_ms].map(descriptions::span);
+                (
+                    "failed",
+                    format!(
+                        "It failed to open {ago} ago, after {waited}: {}.",
+                        descriptions::why_failed(failed)
+                    ),
+                )
+            }
             (HomeLookup::Unavailable, None) => (
                 "unknown",
                 "The session's state is unknown, because its region's group has no leader. See \
                  `pontoon cluster health`."
                     .into(),
             ),
-            (HomeLookup::None, None) if !self.visits.is_empty() => (
+            (HomeLookup::None, None) if !self.visits.is_empty() || !self.events.is_empty() => (
                 "ended",
                 "It has ended, and no reachable node has a record of the reason.".into(),
             ),
@@ -185,11 +336,11 @@ impl Known {
         };
         explanation.state = state.into();
         explanation.summary = summary;
-        if let Some(last) = self.transfers.first() {
-            explanation.session_key.clone_from(&last.key);
-            explanation.serial.clone_from(&last.serial);
-            if last.outcome != "restored" {
-                explanation.summary += &format!(" Then {}.", descriptions::transfer(&last.outcome));
+        if let Some(last) = self.last(Kind::State) {
+            [explanation.session_key, explanation.serial] =
+                pontoon_proto::state_texts(&last.session_key, last.serial);
+            if last.reason != "restored" {
+                explanation.summary += &format!(" Then {}.", descriptions::transfer(&last.reason));
             }
         }
         explanation.unheard = self.unheard;
@@ -280,23 +431,7 @@ impl Known {
             let reason = &refused.fault;
             add(refused.ago_ms, node, "refused", client, reason, text);
         }
-        if let Some(ended) = &self.ended {
-            let text = format!("the session ended: {}", descriptions::why(&ended.reason));
-            add(ended.ago_ms, "", "ended", "", &ended.reason, text);
-        }
-        for Transfer {
-            outcome, ago_ms, ..
-        } in self.transfers.iter().rev()
-        {
-            add(
-                *ago_ms,
-                "",
-                "state",
-                "",
-                outcome,
-                descriptions::transfer(outcome).to_owned(),
-            );
-        }
+        all.splice(0..0, self.events.iter().rev().map(happening));
         all.sort_by_key(|one| one.time_unix_ms);
         // Report a client's repeated attempts once.
         all.dedup_by(|next, one| {
@@ -306,10 +441,27 @@ impl Known {
     }
 
     /// The session's duration. The directory's figure may be too low, because its clock stops while it has no leader.
-    fn lasted_ms(&self, ended: &Ended) -> u64 {
+    fn lasted_ms(&self, ended: &SessionEvent) -> u64 {
         let came = self.visits.iter().map(|(_, visit)| visit.came_ms).max();
         let since = came.map(|came| came.saturating_sub(ended.ago_ms));
         ended.lasted_ms.max(since.unwrap_or(0))
+    }
+}
+
+fn happening(event: &SessionEvent) -> pb::Happening {
+    let pb::SessionEvent {
+        time_unix_ms,
+        what,
+        reason,
+        text,
+        ..
+    } = events::describe(event);
+    pb::Happening {
+        time_unix_ms,
+        what,
+        reason,
+        text,
+        ..Default::default()
     }
 }
 
@@ -330,6 +482,7 @@ fn set_version(explanation: &mut pb::Explanation, catalog: &Catalog, version: Op
         return;
     };
     explanation.version_id = version.to_string();
+    explanation.version = catalog.version_name(version).unwrap_or_default().to_owned();
     let function = catalog.version(version);
     let function = function.and_then(|version| catalog.function(version.function));
     if let Some(function) = function {

@@ -21,6 +21,7 @@ mod descriptions;
 mod drain;
 mod end;
 mod entities;
+mod events;
 mod explain;
 mod function_names;
 mod keys;
@@ -72,7 +73,7 @@ use pontoon_net::drain::DrainControl;
 use pontoon_net::grpc::Server;
 use pontoon_net::socket::TcpListener;
 use pontoon_net::tls::accept::{self, ClientAuth, Port};
-use pontoon_peer::{ClosesHandler, DiagnoseHandler, EndCallsHandler, Peers};
+use pontoon_peer::{CallsHandler, ClosesHandler, DiagnoseHandler, EndCallsHandler, Peers};
 use pontoon_proto::admin::admin_server::AdminServer;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::RequestId;
@@ -135,6 +136,8 @@ pub struct Context {
     pub activity: Activity,
     /// Ends sessions.
     pub end: EndSession,
+    /// Lists the calls of this node.
+    pub calls: CallsHandler,
     /// Ends calls at this node.
     pub end_calls: EndCallsHandler,
     /// The keys that were recently used at this node.

@@ -227,10 +227,10 @@ impl Context {
             .filter(|one| Some(one.region()) >= last_region)
         {
             let is_wanted = |session: &&Session| {
-                request.name.is_empty()
-                    || directory
-                        .name_of(session.id)
-                        .is_some_and(|name| name.text == request.name)
+                let name = || directory.name_of(session.id);
+                (request.name.is_empty() || name().is_some_and(|name| name.text == request.name))
+                    && (request.user.is_empty()
+                        || view::user(&catalog, directory, session.id) == request.user)
             };
             let rest =
                 directory.sessions_after(last.filter(|_| last_region == Some(directory.region())));

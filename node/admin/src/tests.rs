@@ -59,6 +59,7 @@ impl World {
             peers,
             activity: Default::default(),
             end: Arc::new(move |id, reason| end(ending.clone(), id, reason).boxed()),
+            calls: Arc::new(|_| Default::default()),
             end_calls: Arc::new(|_| Default::default()),
             key_uses: Arc::default(),
             closes: Arc::new(closed),

@@ -11,6 +11,7 @@ use pontoon_proto::id::{FunctionId, KeyId, TenantId};
 use pontoon_proto::peer::{UsageRequest, UsageRow};
 use pontoon_raft::catalog::Catalog;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
@@ -62,25 +63,37 @@ impl Context {
         }
         let mut rows = sums.rows();
         rows.sort_by_key(|row| Reverse((row.slot_us, row.calls)));
-        let spent = self.activity.budgets.tokens_by_subject();
+        // If users share a subject, it has the highest of their values.
+        let mut spent = BTreeMap::<_, [u64; 2]>::new();
+        for (tenant, owner, subject, values) in self.activity.budgets.spending() {
+            let known = spent
+                .entry((tenant, subject.is_empty().then_some(owner), subject))
+                .or_default();
+            *known = [0, 1].map(|at| known[at].max(values[at]));
+        }
+        let describe = |row: UsageRow| {
+            let tenant = TenantId::from_slice(&row.tenant)
+                .filter(|_| query.by_user && row.subject != USAGE_OTHER);
+            let limit = tenant
+                .map(|tenant| catalog.limit_of_user(tenant, &row.subject))
+                .unwrap_or_default();
+            let key = KeyId::from_slice(&row.key).and_then(|id| catalog.key(id));
+            let owner = key
+                .filter(|_| row.subject.is_empty())
+                .map(|key| pontoon_auth::key_owner(key));
+            let used = tenant
+                .and_then(|tenant| spent.get(&(tenant, owner, Arc::from(row.subject.as_str()))));
+            let [tokens, calls] = used.copied().unwrap_or_default();
+            pb::Usage {
+                budget_tokens: limit.tokens.unwrap_or(0),
+                budget_tokens_used: limit.tokens.map_or(0, |_| tokens),
+                rate: limit.rate.unwrap_or(0),
+                rate_used: limit.rate.map_or(0, |_| calls),
+                ..with_names(&catalog, &query, row)
+            }
+        };
         Ok(pb::UsageReply {
-            rows: rows
-                .into_iter()
-                .map(|row| {
-                    let user = TenantId::from_slice(&row.tenant)
-                        .filter(|_| query.by_user && row.subject != USAGE_OTHER)
-                        .map(|tenant| (tenant, Arc::from(row.subject.as_str())));
-                    let limit = user.as_ref().and_then(|(tenant, subject)| {
-                        catalog.limit_of_user(*tenant, subject).tokens
-                    });
-                    let used = limit.and(user).and_then(|user| spent.get(&user).copied());
-                    pb::Usage {
-                        budget_tokens: limit.unwrap_or(0),
-                        budget_tokens_used: used.unwrap_or(0),
-                        ..with_names(&catalog, &query, row)
-                    }
-                })
-                .collect(),
+            rows: rows.into_iter().map(describe).collect(),
             since_unix: query.from_day * DAY,
             unheard,
         })
@@ -94,9 +107,13 @@ fn with_names(catalog: &Catalog, query: &UsageRequest, row: UsageRow) -> pb::Usa
     let key = KeyId::from_slice(&row.key).and_then(|id| catalog.key(id));
     pb::Usage {
         tenant: tenant.map_or_else(|| view::id_text(&row.tenant), |tenant| tenant.name.clone()),
-        user: key
-            .filter(|_| !query.by_user)
-            .map_or(row.subject, |key| key.subject.clone()),
+        user: match key {
+            _ if query.by_user => {
+                pontoon_auth::user_name(&row.subject, KeyId::from_slice(&row.key))
+            }
+            Some(key) => key.subject.clone(),
+            None => row.subject,
+        },
         key_id: view::id_text(&row.key),
         qualified_function: function
             .map(|function| catalog.qualified_name(function.id))

@@ -9,6 +9,7 @@ use pontoon_raft::catalog::command::{
 };
 use pontoon_raft::directory::command::{Credential, DrainReason, EndReason};
 use pontoon_raft::directory::{Directory, Session, State, Worker};
+use pontoon_raft::machine::Machine as _;
 use pontoon_raft::member::{Survive, TimingProfile};
 use pontoon_raft::tolerance;
 
@@ -238,6 +239,10 @@ pub(super) fn worker(
         .and_then(|models| models.list(worker.id)?.as_deref())
         .unwrap_or_default();
     pb::Worker {
+        version: catalog
+            .version_name(worker.version)
+            .unwrap_or_default()
+            .to_owned(),
         users: Vec::new(),
         models: models.iter().map(|model| model.id.clone()).collect(),
         round_trip_ms: contact.map(|contact| (contact.round_trip_us as f64 / 100.0).round() / 10.0),
@@ -290,7 +295,32 @@ pub(super) fn session(
         _ => "bound",
     };
     let credential = directory.credential(session.id);
+    let worker = binding.and_then(|binding| directory.worker_or_dormant(binding.worker));
+    let name = worker.map_or("", |worker| &worker.name);
+    let host = worker
+        .and_then(|worker| worker.host.as_ref())
+        .map_or("", |host| &host.name);
+    let since = |at| directory.clock().since(at).as_millis() as u64;
+    let age = (session.opened_unix > 0)
+        .then(|| pontoon_net::clock::unix_seconds().saturating_sub(session.opened_unix) * 1_000);
+    let idle_ms = directory
+        .hold(session)
+        .map_or(0, |hold| since(hold.since).max(1));
     pb::Session {
+        function: catalog
+            .function(session.function)
+            .map(|function| function.name.clone())
+            .unwrap_or_default(),
+        qualified_function: catalog.qualified_name(session.function),
+        version: catalog
+            .version_name(session.version)
+            .unwrap_or_default()
+            .to_owned(),
+        machine: machine_name(name, host).to_owned(),
+        worker: name.to_owned(),
+        worker_host: host.to_owned(),
+        age_ms: age.unwrap_or_else(|| since(session.opened)).max(idle_ms),
+        idle_ms,
         subject: credential
             .map_or("", |credential| subject(catalog, credential))
             .to_owned(),
@@ -318,6 +348,14 @@ pub(super) fn session(
     }
 }
 
+/// The name of a session's user; empty if the directory doesn't have its credential.
+pub(super) fn user(catalog: &Catalog, directory: &Directory, id: RequestId) -> String {
+    let credential = directory.credential(id);
+    credential
+        .map(|one| pontoon_auth::user_name(subject(catalog, one), one.key))
+        .unwrap_or_default()
+}
+
 /// The subject of a session's credential.
 pub(super) fn subject<'a>(catalog: &'a Catalog, credential: &'a Credential) -> &'a str {
     let of_key = || Some(&*catalog.key(credential.key?)?.subject);
@@ -338,6 +376,15 @@ pub(super) fn machine(directory: &Directory, worker: &Worker) -> (String, String
         name.unwrap_or_else(|| worker.id.to_string()),
         host.map_or_else(String::new, |host| format!(" on {}", host.name)),
     )
+}
+
+/// A worker's name, or its host if that name is only the default, which is the worker's address.
+pub(crate) fn machine_name<'a>(worker: &'a str, host: &'a str) -> &'a str {
+    if worker.contains(':') && !host.is_empty() {
+        host
+    } else {
+        worker
+    }
 }
 
 /// An id in a peer's message as text; empty if there is none.

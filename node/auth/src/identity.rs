@@ -467,7 +467,8 @@ pub fn named_by(front_end: Owner, subject: &str) -> Owner {
     owner(&[b"session token", &front_end.0, subject.as_bytes()])
 }
 
-fn key_owner(key: &Key) -> Owner {
+/// The owner of the calls with a key.
+pub fn key_owner(key: &Key) -> Owner {
     match key.subject.as_str() {
         "" => owner(&[b"key id", key.id.0.as_bytes()]),
         subject => owner(&[b"key", subject.as_bytes()]),

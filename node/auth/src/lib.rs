@@ -15,7 +15,8 @@ mod sign_in;
 mod subject;
 
 pub use identity::{
-    Access, Basis, Caller, KeyValidation, SessionScope, named_by, owner_id, user_name, validate_key,
+    Access, Basis, Caller, KeyValidation, SessionScope, key_owner, named_by, owner_id, user_name,
+    validate_key,
 };
 pub use key_uses::KeyUses;
 pub use nvcf::{Approval, Authority, Expiry, Settings as AuthoritySettings};

@@ -24,7 +24,7 @@ pub(super) async fn run(args: CallsArgs) -> CommandResult {
     ];
     let omitted = match (&args.id, &args.function) {
         (Some(_), _) => Some(
-            "a call is not listed while it is in flight, or if the cluster has never known its credential",
+            "a call in flight is listed only by its session's id, and each node keeps only its last 500 calls with an unknown credential",
         ),
         (None, Some(_)) => Some(
             "calls that were rejected for their credential have no function: list them with --rejected alone",
@@ -35,6 +35,10 @@ pub(super) async fn run(args: CallsArgs) -> CommandResult {
         id: args.id.unwrap_or_default(),
         user: args.user.unwrap_or_default(),
         tenant: String::new(),
+        session_name: args.name.unwrap_or_default(),
+        from_unix_ms: args.at.map_or(0, |at| at * 1_000),
+        until_unix_ms: args.at.map_or(0, |at| (at + 60) * 1_000),
+        includes_open: true,
         function: args.function.unwrap_or_default(),
         slower_ms: args.slower.unwrap_or_default().as_millis() as u64,
         results: results
@@ -64,7 +68,7 @@ pub(super) async fn run(args: CallsArgs) -> CommandResult {
     }
     if args.rejected && reply.unidentified > 0 {
         note(&format!(
-            "calls without a credential, or with one that this cluster has never known, are only counted: {}",
+            "calls without a credential, or with one that this cluster has never known, are only counted, and found by their ids: {}",
             reply.unidentified
         ));
     }
@@ -135,6 +139,9 @@ fn table(output: Output, calls: &[pb::RecentCall]) -> String {
             .filter(|_| is_table)
         {
             row["model"] = json!(format!("{}...", &call.model[..end]));
+        }
+        if call.result == "open" {
+            row["status"] = json!("open");
         }
         row["worker"] = json!(call.machine);
         row["queue"] = json!(call.queue_us.map(span));

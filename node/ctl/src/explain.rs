@@ -41,7 +41,9 @@ fn text(output: Output, explanation: &pb::Explanation) -> String {
         "slot": explanation.slot,
         "function": explanation.function,
         "qualified_function": explanation.qualified_function,
+        "version": explanation.version,
         "version_id": explanation.version_id,
+        "request_id": explanation.request_id,
         "tenant": explanation.tenant,
         "subject": explanation.subject,
         "key_id": explanation.key_id,
@@ -51,6 +53,7 @@ fn text(output: Output, explanation: &pb::Explanation) -> String {
     let known =
         |field: &&str| !matches!(place[*field].as_str(), Some("")) && !place[*field].is_null();
     let fields = [
+        "request_id",
         "name",
         "region",
         "worker",
@@ -58,6 +61,7 @@ fn text(output: Output, explanation: &pb::Explanation) -> String {
         "worker_id",
         "slot",
         "function",
+        "version",
         "version_id",
         "tenant",
         "subject",
@@ -75,6 +79,21 @@ fn text(output: Output, explanation: &pb::Explanation) -> String {
         );
         let lines: Vec<_> = lines.collect();
         text = text + "\n" + &list(output, &lines, &["time_unix_ms", "node", "what"]);
+    }
+    if !explanation.others.is_empty() {
+        let whose = if explanation.name.is_empty() {
+            "of this user"
+        } else {
+            "with this name"
+        };
+        let lines = explanation.others.iter().rev().map(|one| json!({"time_unix_ms": one.time_unix_ms, "request_id": one.request_id, "user": one.user, "worker": one.worker, "what": one.text}));
+        text = text
+            + &format!("\nOther sessions {whose}:\n")
+            + &list(
+                output,
+                &Vec::from_iter(lines),
+                &["time_unix_ms", "request_id", "user", "worker", "what"],
+            );
     }
     text
 }

@@ -548,6 +548,9 @@ pub enum SessionVerb {
         /// Show only sessions with this name.
         #[arg(long)]
         name: Option<String>,
+        /// Show only sessions of this user: the subject of a key or token.
+        #[arg(long, value_name = "SUBJECT")]
+        user: Option<String>,
         /// Maximum number of sessions.
         #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
@@ -671,6 +674,12 @@ pub struct CallsArgs {
     /// Only those of this user: the subject of a key or token.
     #[arg(long, value_name = "SUBJECT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub user: Option<String>,
+    /// Only those of the current and recent sessions with this name.
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub name: Option<String>,
+    /// Only those that were in flight in this minute: 14:05 in UTC, as in the table, or 2027-01-09T14:05:00+01:00.
+    #[arg(long, value_name = "TIME", value_parser = super::values::minute)]
+    pub at: Option<u64>,
     /// Only those of this function.
     #[arg(long, value_name = "NAME|UUID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub function: Option<String>,

@@ -10,12 +10,14 @@ const CALL_SHORT: &[&str] = &["request_id", "node", "function_id", "subject"];
 
 const SESSION_SHORT: &[&str] = &[
     "request_id",
-    "region",
-    "state",
-    "worker_id",
-    "slot",
     "name",
     "subject",
+    "function",
+    "version",
+    "machine",
+    "state",
+    "age",
+    "idle",
 ];
 
 const SESSION: &[&str] = &[
@@ -31,6 +33,12 @@ const SESSION: &[&str] = &[
     "name",
     "subject",
     "key_id",
+    "function",
+    "version",
+    "worker",
+    "worker_host",
+    "age",
+    "idle",
 ];
 
 const CALL: &[&str] = &[
@@ -47,6 +55,7 @@ pub(super) async fn run(verb: SessionVerb) -> CommandResult {
         SessionVerb::List {
             region,
             name,
+            user,
             limit,
             list: args,
         } => {
@@ -54,6 +63,7 @@ pub(super) async fn run(verb: SessionVerb) -> CommandResult {
             let request = pb::ListSessionsRequest {
                 region: region.unwrap_or_default(),
                 name: name.unwrap_or_default(),
+                user: user.unwrap_or_default(),
                 limit,
                 ..Default::default()
             };
@@ -64,22 +74,39 @@ pub(super) async fn run(verb: SessionVerb) -> CommandResult {
                     "there are more sessions than --limit {limit}: the list is incomplete"
                 ));
             }
-            Ok(list_short(
-                api.output,
-                &reply.sessions,
-                SESSION_SHORT,
-                SESSION,
-            ))
+            Ok(table(api.output, &reply.sessions))
         }
         SessionVerb::Show { id, api } => {
             let request = pb::GetSessionRequest { request_id: id };
             let mut client = client::connect(&api).await?;
             let session = into_reply(&api, client.get_session(request).await)?;
-            Ok(show(api.output, &session, SESSION))
+            Ok(show(api.output, &row(api.output, &session), SESSION))
         }
         SessionVerb::Explain { id, api } => explain::run(id, &api).await,
         SessionVerb::End(options) => end(options).await,
     }
+}
+
+fn table(output: Output, sessions: &[pb::Session]) -> String {
+    let rows = Vec::from_iter(sessions.iter().map(|session| row(output, session)));
+    list_short(output, &rows, SESSION_SHORT, SESSION)
+}
+
+/// A session with the columns that only tables have.
+fn row(output: Output, session: &pb::Session) -> serde_json::Value {
+    let span = |ms: u64| match ms / 1_000 {
+        seconds @ ..120 => format!("{seconds}s"),
+        seconds @ ..7_200 => format!("{}m", seconds / 60),
+        seconds => format!("{}h", seconds / 3_600),
+    };
+    let mut row = serde_json::json!(session);
+    if output != Output::Json {
+        row["age"] = (!session.function_id.is_empty())
+            .then(|| span(session.age_ms))
+            .into();
+        row["idle"] = (session.idle_ms > 0).then(|| span(session.idle_ms)).into();
+    }
+    row
 }
 
 async fn end(options: EndSessions) -> CommandResult {
@@ -124,10 +151,9 @@ async fn end(options: EndSessions) -> CommandResult {
     }
     Ok(match (api.output, &reply.session) {
         (Output::Json, _) => json(&reply),
-        (output, Some(session)) => show(output, session, SESSION),
+        (output, Some(session)) => show(output, &row(output, session), SESSION),
         (output, None) => {
-            let sessions = (!reply.sessions.is_empty())
-                .then(|| list_short(output, &reply.sessions, SESSION_SHORT, SESSION));
+            let sessions = (!reply.sessions.is_empty()).then(|| table(output, &reply.sessions));
             let calls = (!reply.calls.is_empty())
                 .then(|| list_short(output, &reply.calls, CALL_SHORT, CALL));
             sessions

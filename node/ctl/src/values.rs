@@ -83,6 +83,21 @@ pub(super) fn rate(text: &str) -> Result<f64, String> {
         .ok_or_else(|| "expected a number from 0.001 to 1000000, or none for no limit".into())
 }
 
+/// Reads the start of a minute, in seconds since 1970. A time without a date is its last occurrence in UTC.
+pub(super) fn minute(text: &str) -> Result<u64, String> {
+    use pontoon_net::clock;
+    let now = clock::unix_seconds();
+    let of_today = [":00", ""]
+        .into_iter()
+        .find_map(|seconds| clock::parse_utc(&format!("{}T{text:0>5}{seconds}", clock::date(now))));
+    let time = of_today.map(|time| if time > now { time - 86_400 } else { time });
+    let time = time
+        .or_else(|| clock::parse_utc(text))
+        .or_else(|| clock::parse_utc(&format!("{text}:00")));
+    time.map(|time| time - time % 60)
+        .ok_or_else(|| "write a time in UTC such as 14:05, or 2027-01-09T14:05:00+01:00".to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

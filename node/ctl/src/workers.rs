@@ -25,6 +25,8 @@ const WORKER_SHORT: &[&str] = &[
     "slots_used",
     "slots",
     "host",
+    "function",
+    "version",
 ];
 const WORKER: &[&str] = &[
     "id",
@@ -43,6 +45,7 @@ const WORKER: &[&str] = &[
     "host",
     "source_address",
     "sidecar_version",
+    "version",
     "models",
 ];
 const CLOSE: &[&str] = &[

@@ -97,7 +97,7 @@ pub struct Raw {
     /// OpenTelemetry tracing.
     #[serde(default)]
     pub traces: Traces,
-    /// The webhook that is notified when calls wait for workers.
+    /// The webhook that is notified of waiting calls, and of the events of sessions.
     #[serde(default)]
     pub webhook: Webhook,
     /// Public certificates for the client port.
@@ -568,7 +568,7 @@ impl Default for Authority {
     }
 }
 
-/// The webhook that is notified when calls wait for workers.
+/// The webhook that is notified of waiting calls, and of the events of sessions.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Webhook {
@@ -576,6 +576,8 @@ pub struct Webhook {
     pub url: Option<String>,
     /// A file with the secrets that sign the messages.
     pub secret_file: Option<PathBuf>,
+    /// The events of sessions that it also gets. Default none.
+    pub events: Vec<String>,
 }
 
 /// Logging.

@@ -69,8 +69,8 @@ impl FailedStep {
 pub struct Findings {
     /// A node has reported that the version has no sessions.
     pub(crate) is_stateless: bool,
-    /// The next sidecar can recognize the worker, and take over its sessions.
-    pub(crate) is_identified: bool,
+    /// Sessions survive a restart of the sidecar.
+    pub(crate) keeps_sessions: bool,
     pub(crate) sharing: shared_port::Sharing,
     /// Each session may have to stay in one process, but the processes are invisible.
     pub(crate) hides_grpc_processes: bool,
@@ -462,12 +462,15 @@ impl Check<'_> {
         let is_recordable = !needs_record || process_record::file(self.settings).is_some();
         let (problem, advice) = match (identity, Platform::current()) {
             _ if identity.fingerprint().is_some() && is_recordable => {
-                self.findings.is_identified = true;
-                self.report(
-                    "ok",
-                    "process",
-                    "identified, so sessions survive a restart of the sidecar",
-                );
+                let obstacle = crate::survival::obstacle(self.settings, identity);
+                self.findings.keeps_sessions = obstacle.is_none();
+                let text = match obstacle {
+                    None => "identified, so sessions survive a restart of the sidecar".to_owned(),
+                    Some(obstacle) => format!(
+                        "identified, but a restart of the sidecar ends its sessions: {obstacle}"
+                    ),
+                };
+                self.report("ok", "process", &text);
                 if let Identity::Listeners(_) = identity {
                     self.report(
                         "",

@@ -58,6 +58,7 @@ pub(crate) async fn run(incarnation: &Arc<WorkerIncarnation>, drain: &mut Draini
         }
         if incarnation.saves.is_enabled() {
             // Their users move to other workers, with their state.
+            incarnation.saves.is_stopping.cancel();
             let ids = Vec::from_iter(incarnation.lock().held.keys().copied());
             ids.into_iter()
                 .for_each(|id| drop(incarnation.end(id, "worker_lost")));
@@ -84,13 +85,10 @@ pub(crate) async fn run(incarnation: &Arc<WorkerIncarnation>, drain: &mut Draini
     }
 }
 
-/// Whether the sessions are left to the next sidecar (K-ATT-3c).
+/// Whether the sessions are left to the next sidecar.
 fn expects_successor(incarnation: &WorkerIncarnation) -> bool {
-    let settings = &incarnation.settings;
-    // A sidecar that sees its worker's only process may share a container with it, and be restarted there.
-    let stops_with_pod = settings.is_in_pod && incarnation.worker.identity.owners().len() != 1;
-    // With `--on-end` the worker must be notified of each session's end, which no sidecar could do after a final stop.
-    incarnation.contact().restartable && settings.on_end.is_none() && !stops_with_pod
+    incarnation.contact().restartable
+        && crate::survival::obstacle(&incarnation.settings, &incarnation.worker.identity).is_none()
 }
 
 /// Forwards the open tunnels of a worker that is reported as dead. Nodes close those without a call.

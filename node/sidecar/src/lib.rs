@@ -26,6 +26,7 @@ mod saves;
 mod service;
 mod state_file;
 mod stateless;
+mod survival;
 pub mod timeouts;
 pub mod transport;
 mod tunnel;

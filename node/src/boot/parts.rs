@@ -48,6 +48,7 @@ pub(super) struct Parts {
     pub(super) listening: Arc<AtomicBool>,
     /// The calls that wait for a free slot.
     pub(super) waits: Waits,
+    pub(super) deliveries: crate::waits::Deliveries,
     pub(super) replicas: Replicas,
     pub(super) authority: Option<Authority>,
     /// The DNS server, if it is configured.

@@ -25,13 +25,15 @@ pub(super) fn of_node(parts: &Parts) -> impl Fn() -> Vec<Warning> + Send + Sync 
     let dns = parts.dns.clone();
     let resources = super::resources::watch(config.clone(), parts.counters.clone());
     let counters = parts.counters.clone();
+    let deliveries = parts.deliveries.clone();
     move || {
         let catalog = cluster.catalog().state();
         let missing = config.missing_names(peers.tls(), front.as_ref());
         let acme = config.acme.iter().zip(&front);
         let reported = (missing.into_iter().map(|missing| missing.warning))
             .chain(acme.flat_map(|(acme, front)| acme.warnings(&config.name, &catalog, front)))
-            .chain(dns.iter().flat_map(|dns| dns.warnings(&config.name)));
+            .chain(dns.iter().flat_map(|dns| dns.warnings(&config.name)))
+            .chain(deliveries.warning(&config.name));
         let founds_alone =
             config.bootstrap && config.members.len() == 1 && config.number().is_some();
         let resources = *resources.borrow();

@@ -161,6 +161,7 @@ impl Parts {
             readiness: Arc::default(),
             listening: Arc::new(AtomicBool::new(true)),
             waits: Waits::default(),
+            deliveries: crate::waits::Deliveries::default(),
             replicas,
             authority,
             upstream,
@@ -199,6 +200,7 @@ impl Parts {
             snapshot, channels, ..
         }) = inheritance
         {
+            super::reload::records::restore(self, snapshot);
             self.retired
                 .adopt(
                     active.clone(),
@@ -226,6 +228,18 @@ impl Parts {
         let closes: pontoon_peer::ClosesHandler = Arc::new(move |asked| sessions.happened(asked));
         let calls = self.in_flight.clone();
         let end_calls: pontoon_peer::EndCallsHandler = Arc::new(move |request| calls.end(request));
+        let in_flight = self.in_flight.clone();
+        let recent = self.activity.traffic.recent.clone();
+        let calls: pontoon_peer::CallsHandler = Arc::new(move |request| {
+            recent.list(
+                request,
+                if request.includes_open {
+                    in_flight.open_calls()
+                } else {
+                    Vec::new()
+                },
+            )
+        });
         // Set later, to break a cycle: diagnostics need the ops sources, whose console needs the admin API, which
         // serves diagnostics.
         let told: Arc<OnceLock<Sources>> = Arc::default();
@@ -255,10 +269,7 @@ impl Parts {
                 let traffic = self.activity.traffic.clone();
                 Arc::new(move |request| traffic.history(request))
             },
-            calls: {
-                let recent = self.activity.traffic.recent.clone();
-                Arc::new(move |request| recent.list(request))
-            },
+            calls: calls.clone(),
             recall: {
                 let balancer = self.balancer.clone();
                 Arc::new(move |request| balancer.recall(request))
@@ -318,6 +329,7 @@ impl Parts {
             }),
             key_uses: self.counters.key_uses.clone(),
             closes,
+            calls,
             end_calls,
             diagnose,
             switch: switch.clone(),
@@ -350,8 +362,14 @@ impl Parts {
         // A successor would reject sidecars until its groups have leaders.
         cores.with_sidecars(|| self.spawn_when_active("worker port", worker_port));
         if let Some(webhook) = self.config.webhook.clone() {
-            let telling = webhook.run(self.cluster.clone(), facts::versions(self));
-            self.spawn_when_active("webhook", telling);
+            let events = webhook.send_events(&self.port, self.deliveries.clone());
+            self.spawn_when_active("webhook events", events);
+            let waits = webhook.run(
+                self.cluster.clone(),
+                facts::versions(self),
+                self.deliveries.clone(),
+            );
+            self.spawn_when_active("webhook", waits);
         }
 
         let admin = pontoon_admin::serve(

@@ -114,6 +114,7 @@ fn full() -> Raw {
             key_type: Some(Default::default()),
         },
         webhook: Webhook {
+            events: vec!["session.ended".to_owned()],
             url: Some("http://w:1".into()),
             secret_file: Some("/w".into()),
         },

@@ -1,4 +1,4 @@
-//! Builds the webhook messages that report calls waiting for a worker, and signs them according to the Standard Webhooks
+//! Builds the webhook messages that report calls waiting for a worker or the events of sessions, and signs them according to the Standard Webhooks
 //! specification 1.0.
 
 use crate::ops::overview::VersionFacts;
@@ -8,7 +8,10 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
 use pontoon_net::{clock, random, text};
-use serde::Serialize;
+use pontoon_proto::id::RequestId;
+use pontoon_proto::peer::SessionEvent;
+use pontoon_proto::peer::session_event::Kind;
+use serde_json::{Value, json};
 use std::path::Path;
 
 /// The prefix of a secret, which is followed by its bytes in base64.
@@ -49,49 +52,92 @@ impl Secrets {
     }
 }
 
-/// One message.
-#[derive(Serialize)]
-pub(super) struct Message {
-    #[serde(rename = "type")]
-    kind: &'static str,
-    timestamp: String,
-    data: Data,
-    #[serde(skip)]
-    sent_at: u64,
-}
+/// The events of sessions that a webhook can get, by their types.
+pub const SESSION_EVENTS: [(&str, Kind); 3] = [
+    ("session.opened", Kind::Opened),
+    ("session.ended", Kind::Ended),
+    ("session.failed", Kind::Failed),
+];
 
-#[derive(Serialize)]
-struct Data {
-    function_id: String,
-    function_version_id: String,
-    waiting: u64,
-    waited_ms: u64,
-    slots_free: u64,
+/// One message. Its repeats have the same id and body.
+pub(super) struct Message {
+    id: String,
+    body: Bytes,
+    /// For the URL's placeholders.
+    pub(super) function: String,
+    pub(super) version: String,
 }
 
 impl Message {
-    /// Creates a message for `facts` at `now`, in Unix seconds.
-    pub(super) fn new(facts: &VersionFacts, now: u64) -> Self {
+    fn new(id: String, kind: &str, data: &Value) -> Self {
+        let text = |field: &str| data[field].as_str().unwrap_or_default().to_owned();
+        let body =
+            json!({ "type": kind, "timestamp": clock::utc(clock::unix_seconds()), "data": data });
         Self {
-            kind: "version.waiting",
-            timestamp: clock::utc(now),
-            data: Data {
-                function_id: facts.function.to_string(),
-                function_version_id: facts.version.to_string(),
-                waiting: facts.waiting,
-                waited_ms: facts.waited.as_millis() as u64,
-                slots_free: facts.slots_free,
-            },
-            sent_at: now,
+            id,
+            body: body.to_string().into(),
+            function: text("function_id"),
+            version: text("function_version_id"),
         }
+    }
+
+    pub(super) fn waiting(facts: &VersionFacts) -> Self {
+        let data = json!({
+            "function_id": facts.function.to_string(),
+            "function_version_id": facts.version.to_string(),
+            "waiting": facts.waiting,
+            "waited_ms": facts.waited.as_millis() as u64,
+            "slots_free": facts.slots_free,
+        });
+        Self::new(
+            format!("msg_{:032x}", u128::from_be_bytes(random::bytes())),
+            "version.waiting",
+            &data,
+        )
+    }
+
+    /// Its id depends only on the session and the kind, so every node would give it the same one.
+    pub(super) fn of_session(event: &SessionEvent) -> Self {
+        let id = |bytes: &[u8]| RequestId::from_slice(bytes).map(|id| id.to_string());
+        let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        let kind = SESSION_EVENTS
+            .iter()
+            .find(|(_, kind)| *kind == event.kind())
+            .map_or("", |(name, _)| name);
+        let data = json!({
+            "request_id": id(&event.request_id),
+            "name": text(&event.name),
+            "user": text(&pontoon_auth::user_name(&event.subject, id(&event.key))),
+            "key_id": id(&event.key),
+            "tenant_id": id(&event.tenant),
+            "function": text(&event.function_name),
+            "function_id": id(&event.function),
+            "version": text(&event.version_name),
+            "function_version_id": id(&event.version),
+            "worker": text(&event.worker_name),
+            "worker_host": text(&event.worker_host),
+            "worker_id": id(&event.worker),
+            "reason": text(&event.reason),
+            "cause": text(&event.cause),
+            "lasted_ms": event.lasted_ms,
+        });
+        // The specification forbids dots in an id.
+        Self::new(
+            format!(
+                "msg_{}_{}",
+                id(&event.request_id).unwrap_or_default(),
+                kind.replace('.', "_")
+            ),
+            kind,
+            &data,
+        )
     }
 
     /// Returns the signature headers and the body.
     pub(super) fn signed(&self, secrets: &Secrets) -> (HeaderMap, Bytes) {
-        let id = format!("msg_{:032x}", u128::from_be_bytes(random::bytes()));
-        let body = serde_json::to_vec(self).unwrap_or_default();
-        let mut signed = format!("{id}.{}.", self.sent_at).into_bytes();
-        signed.extend(&body);
+        let sent_at = clock::unix_seconds();
+        let mut signed = format!("{}.{sent_at}.", self.id).into_bytes();
+        signed.extend(&self.body);
         let signatures = secrets.0.iter().map(|secret| {
             let tag = hmac::sign(secret, &signed);
             format!("v1,{}", STANDARD.encode(tag))
@@ -99,15 +145,15 @@ impl Message {
         let signatures = signatures.collect::<Vec<_>>().join(" ");
         let mut headers = HeaderMap::new();
         for (name, value) in [
-            ("webhook-id", id),
-            ("webhook-timestamp", self.sent_at.to_string()),
+            ("webhook-id", self.id.clone()),
+            ("webhook-timestamp", sent_at.to_string()),
             ("webhook-signature", signatures),
         ] {
             if let Ok(value) = HeaderValue::try_from(value) {
                 headers.insert(name, value);
             }
         }
-        (headers, body.into())
+        (headers, self.body.clone())
     }
 }
 

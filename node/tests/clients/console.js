@@ -34,30 +34,31 @@ const { CASE_CONSOLE, CASE_SESSION, CASE_MARKUP, CASE_NODE, CASE_NODE_PID } = pr
     },
     async functions_workers_and_sessions_link_to_each_other() {
       await page.locator("#graphs .rate .line[d^=M]").waitFor({ state: "attached" });
-      const session = page.locator("#sessions tbody tr", { hasText: CASE_SESSION });
-      await session.getByTitle("Show workers").click();
+      const session = page.getByTitle(`Explain session ${CASE_SESSION}`).and(page.locator("#sessions button"));
+      await page.locator("#sessions tbody tr", { has: page.getByTitle(CASE_SESSION) }).getByTitle("Show workers").click();
       await page.locator("#workers-title", { hasText: "1 of" }).waitFor();
-      await page.locator("#workers").getByTitle("Show functions").click();
+      await page.locator("#workers").getByTitle(/^Find /).click();
       await page.locator("#functions-title", { hasText: "1 of" }).waitFor();
       await page.locator("#functions").getByTitle("Show sessions").click();
       await session.waitFor();
-      for (const field of await page.getByLabel("Find").all()) await field.fill("");
+      await page.getByLabel("Find").fill("");
     },
     async names_stay_text() {
-      await page.locator("#find-workers").fill(CASE_MARKUP);
+      await page.getByLabel("Find").fill(CASE_MARKUP);
       await page.locator("#workers tbody tr", { hasText: CASE_MARKUP }).waitFor();
       await page.locator("#workers-title", { hasText: "1 of" }).waitFor();
       assert.strictEqual(await page.locator("main img").count(), 0);
     },
     async a_session_is_explained_by_keyboard_alone() {
-      await page.locator("#find-sessions").focus();
+      await page.getByLabel("Find").fill("");
       await page.keyboard.type(CASE_SESSION);
-      await page.locator("#sessions tbody tr", { hasText: CASE_SESSION }).waitFor();
+      await page.locator("#found", { hasText: `only what matches “${CASE_SESSION}”` }).waitFor();
       await page.keyboard.press("Enter");
       const dialog = page.getByRole("dialog");
       await dialog.getByText("a client at 127.0.0.1 entered").waitFor();
       await page.keyboard.press("Escape");
       await dialog.waitFor({ state: "hidden" });
+      await page.getByLabel("Find").fill("");
     },
     async it_fits_a_phone() {
       await page.setViewportSize({ width: 360, height: 740 });

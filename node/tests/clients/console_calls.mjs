@@ -60,13 +60,15 @@ const row = (section, hasText) => page.locator(`#${section} tbody tr`, { hasText
 const marked = (section, hasText) => page.locator(`#${section} .mark`, { hasText }).waitFor();
 
 let failed = { status: 0, id: "" };
+let unknown = failed;
 
 const code = await runCases({
   async rejected_calls_are_merged_and_kept_apart_from_failed_ones() {
     admin("key", "revoke", bob.key.id);
     for (const name of ["one", "two", "three"]) assert.equal((await call(home, ada, name)).status, 404);
     assert.equal((await call(home, bob, "idle")).status, 401);
-    assert.equal((await call(home, { secret: "invented" }, "idle")).status, 401);
+    unknown = await call(home, { secret: "invented" }, "idle");
+    assert.equal(unknown.status, 401);
     failed = await call(remote, ada, "idle");
     await page.reload();
     await row("rejected", /ada.*3 ×404function not found/).waitFor();
@@ -80,16 +82,20 @@ const code = await runCases({
     await row("users", "bob").getByRole("link").click();
     await page.locator("#calls-title", { hasText: /^Recent calls 1\b/ }).waitFor();
     await row("calls", "revoked key").waitFor();
+    await page.goBack();
     await row("services", "idle").getByRole("link", { name: "idle" }).click();
-    await row("calls", "revoked key").waitFor({ state: "detached" });
     await row("calls", /ada.*504.*2\.\d s/).waitFor();
-    await page.locator("#calls-of").click();
+    await row("calls", "revoked key").waitFor({ state: "detached" });
+    await page.getByRole("button", { name: "Show everything" }).click();
     await row("calls", "revoked key").waitFor();
-    await page.locator("#find-calls").fill(failed.id);
+    await page.getByLabel("Find").fill(failed.id);
     await row("calls", "revoked key").waitFor({ state: "detached" });
     await row("calls", "504").waitFor();
-    await page.locator("#find-calls").fill("no id");
-    await row("calls", "No recent call matches.").waitFor();
+    await page.getByLabel("Find").fill(unknown.id);
+    await row("calls", "401").waitFor();
+    await page.getByLabel("Find").fill("no id");
+    await page.locator("#found", { hasText: "Nothing matches" }).waitFor();
+    await page.getByLabel("Find").fill("");
   },
   async a_tap_or_a_key_selects_a_minute() {
     const graph = page.locator("#graphs .errors div");
@@ -109,13 +115,16 @@ const code = await runCases({
     assert.ok(await page.locator(`#workers tr[data-id='${id}'] details[open] summary:focus`).isVisible());
   },
   async a_worker_has_left_at_one_time() {
+    dev("kill", third.name.replace(/-1$/, "-worker-1"));
     const times = new Set();
     for (let turn = 0; turn < 4; turn += 1) {
       await page.reload();
-      times.add(await page.locator("#departed time").last().textContent());
+      times.add(await row("departed", third.name.replace(/-1$/, "-worker-1")).locator("time").textContent());
       await page.waitForTimeout(1300);
     }
     assert.equal(times.size, 1, [...times].join());
+    dev("start", third.name.replace(/-1$/, "-worker-1"));
+    await page.locator("#departed").waitFor({ state: "hidden" });
   },
   async a_revoked_viewer_is_asked_to_sign_in_again() {
     const viewer = admin("key", "create", "--kind", "viewer");

@@ -1,8 +1,8 @@
 //! Tests the web console: access control on loopback and with TLS, and its pages in Chromium.
 
 use crate::support::cluster::{Cluster, binary, folder};
-use crate::support::worker::{Function, Sidecar, Worker};
-use crate::support::{cli, node, ops, skipped, turn, wait};
+use crate::support::worker::{Function, Sidecar, Worker, text};
+use crate::support::{cli, node, ops, raw, skipped, turn, wait};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 
@@ -47,9 +47,9 @@ fn o_con_1_with_tls_the_console_requires_a_viewer_token_but_metrics_do_not() {
     let cluster = super::shared_tls_cluster();
     let _logs = cluster.logs_on_panic();
     let ops = &cluster.ready().nodes[0].ops;
-    let elsewhere = get(ops, "/console/look?workers=a", "node-1.example:10083", "");
+    let elsewhere = get(ops, "/console/look?q=a", "node-1.example:10083", "");
     assert_eq!(status(&elsewhere), "307");
-    let place = "location: https://node-1.example:10083/console/look?workers=a\r\n";
+    let place = "location: https://node-1.example:10083/console/look?q=a\r\n";
     assert!(elsewhere.contains(place), "{elsewhere}");
 
     let viewer = ["key", "create", "--kind", "viewer", "--subject", "on call"];
@@ -174,6 +174,86 @@ fn o_con_3_chromium_signs_in_looks_up_calls_and_marks_missing_data() {
             .filter(|line| line.starts_with("ok "))
             .count(),
         9,
+        "{output}"
+    );
+}
+
+#[test]
+fn o_con_4_chromium_finds_each_of_150_users_and_functions() {
+    let _turn = turn();
+    if !Path::new(CHROMIUM).is_file() {
+        return skipped("chromium is not there: apt-get install chromium");
+    }
+    let Some(mut browser) = node::command() else {
+        return;
+    };
+    let cluster = Cluster::start();
+    let _logs = cluster.logs_on_panic();
+    assert_eq!(cluster.ask(&["calls"])["calls"], serde_json::json!([]));
+    let function = Function::create(&cluster, "notebooks", &["--slots", "4"]);
+    let worker = Worker::demo("notebooks", &cluster.data());
+    let _sidecar = Sidecar::attach(&cluster, &function, "gpu-server-17", "us-east", &worker);
+    let user = |number| format!("maximiliane.oberhauser-{number}@research.university.example");
+    let tenant = ["--tenant", &*function.tenant];
+    cluster.ask(&[
+        "tenant",
+        "limit",
+        &function.tenant,
+        "--user-rate",
+        "1000/min",
+        "--user-tokens",
+        "2M/day",
+    ]);
+    cluster.ask(&[
+        "tenant",
+        "limit",
+        &function.tenant,
+        "--subject",
+        &user(149),
+        "--user-rate",
+        "1/min",
+    ]);
+    for number in 0..150 {
+        cluster.ask(
+            &[
+                &["function", "create", &format!("function-{number}")][..],
+                &tenant,
+            ]
+            .concat(),
+        );
+        let key =
+            cluster.ask(&[&["key", "create", "--subject", &user(number)][..], &tenant].concat());
+        let bearer = format!("Bearer {}", text(&key, "secret"));
+        let name = format!("room-{number}");
+        let headers = [
+            ("authorization", &*bearer),
+            ("function-id", &function.function),
+            ("x-pontoon-session", &name),
+        ];
+        let response = raw::exchange(
+            cluster.client_address("us-east"),
+            "GET",
+            "/sessions",
+            &headers,
+        );
+        assert_eq!(response.status, 200);
+        if number == 1 || number == 148 {
+            cluster.ask(&["session", "end", &name]);
+        }
+    }
+    browser
+        .arg("console_search.mjs")
+        .env("CASE_CHROMIUM", CHROMIUM);
+    let output = cli::run(browser.env(
+        "CASE_CONSOLE",
+        format!("http://{}/", cluster.ready().nodes[0].ops),
+    ));
+    assert_eq!(
+        output
+            .lines()
+            .filter(|line| line.starts_with("ok "))
+            .count(),
+        6,
         "{output}"
     );
 }

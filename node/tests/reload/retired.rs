@@ -356,3 +356,44 @@ fn o_rld_4_fifth_retired_process_needs_one_without_a_stream_or_a_deadline() {
     }
     single.node.await_retired(0);
 }
+
+/// Proves O-WHY-1b.
+#[test]
+fn o_cal_2_calls_and_events_survive_two_reloads() {
+    let _turn = turn();
+    let mut single = Single::start(&["--slots", "2", "--protect", "10m"]);
+    let headers = single.function.keys(&[("x-pontoon-session", "room")]);
+    let response = crate::support::raw::exchange(&single.node.member.client, "GET", "/", &headers);
+    let lost = response.header("nvcf-reqid").to_owned();
+    single.node.ask(&["session", "end", &lost]);
+    let _open = single.hold("/held-1");
+    let results = |single: &Single| {
+        let listed = single.node.ask(&["calls"]);
+        let calls = listed["calls"].as_array().expect("a list").iter();
+        Vec::from_iter(calls.map(|call| call["result"].as_str().expect("a result").to_owned()))
+    };
+    wait::until(WITHIN, "both calls are listed", || {
+        (results(&single) == ["open", "ok"]).then_some(())
+    });
+    let before = single.node.ask(&["session", "explain", "room"]);
+    single.node.reload();
+    single.node.reload();
+
+    assert_eq!(results(&single), ["open", "ok"]);
+    let after = single.node.ask(&["session", "explain", "room"]);
+    for field in [
+        "request_id",
+        "reason",
+        "worker",
+        "function",
+        "version",
+        "key_id",
+    ] {
+        assert_eq!(after[field], before[field], "{field}");
+    }
+    let count = |explained: &serde_json::Value| explained["happenings"].as_array().map(Vec::len);
+    assert!(
+        after["reason"] == "operator" && count(&after) >= count(&before),
+        "{after}"
+    );
+}

@@ -10,7 +10,7 @@ pub mod timeouts;
 mod tunnel;
 mod upstream;
 
-pub use history::{ClientConnection, End as SessionEnd, PastConnection};
+pub use history::{ClientConnection, Event as SessionEvent, PastConnection};
 pub use metrics::{Metrics, OPENS_REFUSED};
 pub use port::{
     DialFor, Directories, Grant, Identity, KeyRejection, NoResponse, RetiredTunnels, WorkerPort,

@@ -661,6 +661,9 @@ pub struct Worker {
     /// Its function as operators see it: TENANT/NAME if the cluster has several tenants.
     #[prost(string, tag = "20")]
     pub qualified_function: ::prost::alloc::string::String,
+    /// The name of its version.
+    #[prost(string, tag = "21")]
+    pub version: ::prost::alloc::string::String,
 }
 /// Selects the worker to drain or undrain.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -773,6 +776,9 @@ pub struct ListSessionsRequest {
     /// The `next_page_token` of the previous response.
     #[prost(string, tag = "4")]
     pub page_token: ::prost::alloc::string::String,
+    /// Only sessions of this user: a subject, or `key ID`.
+    #[prost(string, tag = "5")]
+    pub user: ::prost::alloc::string::String,
 }
 /// A page of sessions.
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
@@ -832,6 +838,30 @@ pub struct Session {
     /// The key that opened it, or that minted the session token that did. Empty for other credentials.
     #[prost(string, tag = "14")]
     pub key_id: ::prost::alloc::string::String,
+    /// The name of its function.
+    #[prost(string, tag = "15")]
+    pub function: ::prost::alloc::string::String,
+    /// Its function as operators see it: TENANT/NAME if the cluster has several tenants.
+    #[prost(string, tag = "16")]
+    pub qualified_function: ::prost::alloc::string::String,
+    /// The name of its version.
+    #[prost(string, tag = "17")]
+    pub version: ::prost::alloc::string::String,
+    /// The name of its worker.
+    #[prost(string, tag = "18")]
+    pub worker: ::prost::alloc::string::String,
+    /// The host name of that worker's machine.
+    #[prost(string, tag = "19")]
+    pub worker_host: ::prost::alloc::string::String,
+    /// The time since it was opened, in milliseconds.
+    #[prost(uint64, tag = "20")]
+    pub age_ms: u64,
+    /// The time since it last had a client, in milliseconds; 0 while it has one.
+    #[prost(uint64, tag = "21")]
+    pub idle_ms: u64,
+    /// Its worker as `pontoon status` names it.
+    #[prost(string, tag = "22")]
+    pub machine: ::prost::alloc::string::String,
 }
 /// Selects one session.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -843,7 +873,7 @@ pub struct GetSessionRequest {
 /// Selects the session to explain.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExplainSessionRequest {
-    /// The session's id. A value that is not a UUID is treated as a session name.
+    /// The session's id. Any other value selects the latest session with that name, or else of that user.
     #[prost(string, tag = "1")]
     pub request_id: ::prost::alloc::string::String,
 }
@@ -853,7 +883,7 @@ pub struct Explanation {
     /// The session's id.
     #[prost(string, tag = "1")]
     pub request_id: ::prost::alloc::string::String,
-    /// queued, bound, held, dormant, ended, refused (only rejected calls with this id are known), unknown
+    /// queued, bound, held, dormant, ended, failed (to open), refused (only rejected calls with this id are known), unknown
     #[prost(string, tag = "2")]
     pub state: ::prost::alloc::string::String,
     /// A human-readable summary.
@@ -901,7 +931,7 @@ pub struct Explanation {
     /// Its function as operators see it: TENANT/NAME if the cluster has several tenants.
     #[prost(string, tag = "17")]
     pub qualified_function: ::prost::alloc::string::String,
-    /// The host name of the worker's machine, while the directory has the worker.
+    /// The host name of the worker's machine.
     #[prost(string, tag = "18")]
     pub worker_host: ::prost::alloc::string::String,
     /// On a version with `saved`: the PONTOON_SESSION_KEY of its commands.
@@ -910,6 +940,52 @@ pub struct Explanation {
     /// On a version with `saved`: the PONTOON_SESSION_SERIAL of its commands.
     #[prost(string, tag = "20")]
     pub serial: ::prost::alloc::string::String,
+    /// The cause behind `reason`, if that is known, from a fixed set of labels.
+    #[prost(string, tag = "21")]
+    pub cause: ::prost::alloc::string::String,
+    /// The name of its version.
+    #[prost(string, tag = "22")]
+    pub version: ::prost::alloc::string::String,
+    /// The last ends and failed opens of other sessions with its name, or of its user if it has none; newest first.
+    #[prost(message, repeated, tag = "23")]
+    pub others: ::prost::alloc::vec::Vec<SessionEvent>,
+}
+/// An event of a session, or a pause of a worker.
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SessionEvent {
+    /// Milliseconds since 1970, by the clock of the responding node.
+    #[prost(uint64, tag = "1")]
+    pub time_unix_ms: u64,
+    /// opened, ended, failed, state, paused
+    #[prost(string, tag = "2")]
+    pub what: ::prost::alloc::string::String,
+    /// The session's id; empty for a pause.
+    #[prost(string, tag = "3")]
+    pub request_id: ::prost::alloc::string::String,
+    /// Its name, if it has one.
+    #[prost(string, tag = "4")]
+    pub name: ::prost::alloc::string::String,
+    /// Its user: a subject, or `key ID`.
+    #[prost(string, tag = "5")]
+    pub user: ::prost::alloc::string::String,
+    /// Its function as operators see it.
+    #[prost(string, tag = "6")]
+    pub function: ::prost::alloc::string::String,
+    /// The name of its version.
+    #[prost(string, tag = "7")]
+    pub version: ::prost::alloc::string::String,
+    /// Its worker, as `pontoon status` names it.
+    #[prost(string, tag = "8")]
+    pub worker: ::prost::alloc::string::String,
+    /// As in `Explanation`.
+    #[prost(string, tag = "9")]
+    pub reason: ::prost::alloc::string::String,
+    /// As in `Explanation`.
+    #[prost(string, tag = "10")]
+    pub cause: ::prost::alloc::string::String,
+    /// A human-readable description.
+    #[prost(string, tag = "11")]
+    pub text: ::prost::alloc::string::String,
 }
 /// One event in the history of a session.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -920,7 +996,7 @@ pub struct Happening {
     /// The node that recorded the event; empty for decisions of the session's group.
     #[prost(string, tag = "2")]
     pub node: ::prost::alloc::string::String,
-    /// entered, left, tunnel, refused, ended, state
+    /// opened, entered, left, tunnel, refused, paused, worker, state, ended, failed
     #[prost(string, tag = "3")]
     pub what: ::prost::alloc::string::String,
     /// The client's IP address.
@@ -2286,6 +2362,12 @@ pub struct Usage {
     /// The calls that Pontoon has rejected, for example for a revoked key or a limit.
     #[prost(uint64, tag = "17")]
     pub rejections: u64,
+    /// By user: their limit of calls per minute; 0 for none.
+    #[prost(uint64, tag = "18")]
+    pub rate: u64,
+    /// The part of it that is in use now.
+    #[prost(uint64, tag = "19")]
+    pub rate_used: u64,
 }
 /// Selects recent calls. Empty fields select all.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2311,11 +2393,23 @@ pub struct ListCallsRequest {
     /// The maximum number of calls: 100 if 0, and at most 1,000.
     #[prost(uint32, tag = "7")]
     pub limit: u32,
+    /// The name of its session.
+    #[prost(string, tag = "8")]
+    pub session_name: ::prost::alloc::string::String,
+    /// Only calls that were in flight at or after this time, in milliseconds since 1970.
+    #[prost(uint64, tag = "9")]
+    pub from_unix_ms: u64,
+    /// Only calls that began before this time.
+    #[prost(uint64, tag = "10")]
+    pub until_unix_ms: u64,
+    /// Also list the calls that have been in flight for a second or more.
+    #[prost(bool, tag = "11")]
+    pub includes_open: bool,
 }
 /// The recent calls of all nodes.
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct ListCallsReply {
-    /// Newest first. Unless the request has an id, rejections are merged by user and reason.
+    /// The open calls, and then the others, each newest first. Unless the request has an id, rejections are merged by user and reason.
     #[prost(message, repeated, tag = "1")]
     pub calls: ::prost::alloc::vec::Vec<RecentCall>,
     /// Whether the limit has cut the list.
@@ -2331,10 +2425,10 @@ pub struct ListCallsReply {
     #[prost(uint64, tag = "5")]
     pub unidentified: u64,
 }
-/// A call that has ended.
+/// A call that has ended, or is in flight.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecentCall {
-    /// Its end, in milliseconds since 1970.
+    /// Its end, or the start of an open one, in milliseconds since 1970.
     #[prost(uint64, tag = "1")]
     pub time_unix_ms: u64,
     /// The number of merged rejections, of which this is the last; otherwise 1.
@@ -2367,7 +2461,7 @@ pub struct RecentCall {
     /// That worker as `pontoon status` names it.
     #[prost(string, tag = "11")]
     pub machine: ::prost::alloc::string::String,
-    /// ok, cancelled, client_error (a worker's 4xx status), rejected (Pontoon's 4xx status), failed
+    /// ok, cancelled, client_error (a worker's 4xx status), rejected (Pontoon's 4xx status), failed, open
     #[prost(string, tag = "12")]
     pub result: ::prost::alloc::string::String,
     /// Its status, such as `504` or `gRPC 14`; empty unless the response was complete.
@@ -2391,6 +2485,9 @@ pub struct RecentCall {
     /// Its output tokens.
     #[prost(uint64, tag = "19")]
     pub output_tokens: u64,
+    /// The id of its session; empty if it had none.
+    #[prost(string, tag = "20")]
+    pub session_id: ::prost::alloc::string::String,
 }
 pub mod admin_client {
     use crate::grpc::{self, Answer, Caller};

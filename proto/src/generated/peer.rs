@@ -1023,6 +1023,25 @@ pub struct ClosesRequest {
     /// Return only control streams.
     #[prost(bool, tag = "6")]
     pub without_tunnels: bool,
+    /// Return only the events of sessions that match this, and the pauses of workers that do.
+    #[prost(message, optional, tag = "7")]
+    pub search: ::core::option::Option<Search>,
+}
+/// A text that selects records by any of their names or ids.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Search {
+    /// In lowercase; empty for all records.
+    #[prost(string, tag = "1")]
+    pub text: ::prost::alloc::string::String,
+    /// A name must equal the text, and not only contain it.
+    #[prost(bool, tag = "2")]
+    pub is_exact: bool,
+    /// The ids of the functions, versions, workers, sessions and calls that the text names, 16 bytes each, sorted.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The text's hexadecimal digits, if it may be the start of an id.
+    #[prost(string, tag = "4")]
+    pub id_prefix: ::prost::alloc::string::String,
 }
 /// The matching entries of the callee's history, newest first.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1035,29 +1054,13 @@ pub struct ClosesReply {
     pub visits: ::prost::alloc::vec::Vec<Visit>,
     /// The ends of the requested sessions.
     #[prost(message, repeated, tag = "3")]
-    pub ended: ::prost::alloc::vec::Vec<Ended>,
+    pub ended: ::prost::alloc::vec::Vec<SessionEvent>,
     /// The rejected calls of the requested session.
     #[prost(message, repeated, tag = "4")]
     pub refused: ::prost::alloc::vec::Vec<Refused>,
-    /// The restore and the save of the requested session.
+    /// Their other events, and the pauses of the requested worker.
     #[prost(message, repeated, tag = "5")]
-    pub transfers: ::prost::alloc::vec::Vec<Transfer>,
-}
-/// The result of a session's restore or save.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Transfer {
-    /// A label from a closed list.
-    #[prost(string, tag = "1")]
-    pub outcome: ::prost::alloc::string::String,
-    /// PONTOON_SESSION_KEY.
-    #[prost(string, tag = "2")]
-    pub key: ::prost::alloc::string::String,
-    /// PONTOON_SESSION_SERIAL.
-    #[prost(string, tag = "3")]
-    pub serial: ::prost::alloc::string::String,
-    /// The time since then, in milliseconds.
-    #[prost(uint64, tag = "4")]
-    pub ago_ms: u64,
+    pub events: ::prost::alloc::vec::Vec<SessionEvent>,
 }
 /// A tunnel, or without a request id the control stream of a sidecar.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1146,6 +1149,21 @@ pub struct CallsRequest {
     /// The maximum number of calls.
     #[prost(uint32, tag = "8")]
     pub limit: u32,
+    /// Also list the calls in flight.
+    #[prost(bool, tag = "9")]
+    pub includes_open: bool,
+    /// Only calls that were in flight at or after this time, in milliseconds since 1970.
+    #[prost(uint64, tag = "10")]
+    pub from_unix_ms: u64,
+    /// Only calls that began before this time.
+    #[prost(uint64, tag = "11")]
+    pub until_unix_ms: u64,
+    /// Only calls of these sessions, 16 bytes each.
+    #[prost(bytes = "bytes", repeated, tag = "12")]
+    pub sessions: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Only calls that match this.
+    #[prost(message, optional, tag = "13")]
+    pub search: ::core::option::Option<Search>,
 }
 /// A node's recent calls.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1159,11 +1177,14 @@ pub struct CallsReply {
     /// The number of rejected calls without a credential that the cluster has ever known.
     #[prost(uint64, tag = "3")]
     pub unidentified: u64,
+    /// The node knows the request's period, sessions and search. An older one would return calls that they exclude.
+    #[prost(bool, tag = "4")]
+    pub knows_filters: bool,
 }
-/// A call that has ended. It has no part of a body, except for the model's name.
+/// A call. It has no part of a body, except for the model's name.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecentCall {
-    /// Its end, in milliseconds since 1970.
+    /// Its end, or the start of an open one, in milliseconds since 1970.
     #[prost(uint64, tag = "1")]
     pub ended_unix_ms: u64,
     /// The number of merged rejections, of which this is the last; otherwise 1.
@@ -1217,6 +1238,15 @@ pub struct RecentCall {
     /// Its output tokens.
     #[prost(uint64, tag = "18")]
     pub output_tokens: u64,
+    /// The id of its session, 16 bytes.
+    #[prost(bytes = "bytes", tag = "19")]
+    pub session: ::prost::bytes::Bytes,
+    /// The id of its trace, 16 bytes.
+    #[prost(bytes = "bytes", tag = "20")]
+    pub trace: ::prost::bytes::Bytes,
+    /// The id of its worker, 16 bytes.
+    #[prost(bytes = "bytes", tag = "21")]
+    pub worker_id: ::prost::bytes::Bytes,
 }
 /// Calls by minute.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1288,11 +1318,14 @@ pub struct Visit {
     /// It broke, or a call on it was cut.
     #[prost(bool, tag = "8")]
     pub broken: bool,
+    /// The session's id, 16 bytes.
+    #[prost(bytes = "bytes", tag = "9")]
+    pub request_id: ::prost::bytes::Bytes,
 }
-/// The end of a session.
+/// An event of a session, or a pause of its worker.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Ended {
-    /// A label from a closed list.
+pub struct SessionEvent {
+    /// The reason for an end or a failure, or the result of a restore or save: a label from a closed list.
     #[prost(string, tag = "1")]
     pub reason: ::prost::alloc::string::String,
     /// The id of its worker, 16 bytes; empty if it never had one.
@@ -1304,10 +1337,10 @@ pub struct Ended {
     /// Its slot on that worker.
     #[prost(uint32, tag = "4")]
     pub slot: u32,
-    /// The session's duration, in milliseconds.
+    /// The duration of the session, of the failed wait or of the pause, in milliseconds.
     #[prost(uint64, tag = "5")]
     pub lasted_ms: u64,
-    /// The time since it ended, in milliseconds.
+    /// The time since the event, in milliseconds.
     #[prost(uint64, tag = "6")]
     pub ago_ms: u64,
     /// Only of named sessions.
@@ -1325,6 +1358,77 @@ pub struct Ended {
     /// The id of the key that opened it, 16 bytes.
     #[prost(bytes = "bytes", tag = "11")]
     pub key: ::prost::bytes::Bytes,
+    /// What has happened.
+    #[prost(enumeration = "session_event::Kind", tag = "12")]
+    pub kind: i32,
+    /// The cause behind `reason`, if that is known: a label from a closed list.
+    #[prost(string, tag = "13")]
+    pub cause: ::prost::alloc::string::String,
+    /// The id of its function, 16 bytes.
+    #[prost(bytes = "bytes", tag = "14")]
+    pub function: ::prost::bytes::Bytes,
+    /// The id of its version, 16 bytes.
+    #[prost(bytes = "bytes", tag = "15")]
+    pub version: ::prost::bytes::Bytes,
+    /// The host name of the worker's machine.
+    #[prost(string, tag = "16")]
+    pub worker_host: ::prost::alloc::string::String,
+    /// The name of its function, as operators see it.
+    #[prost(string, tag = "17")]
+    pub function_name: ::prost::alloc::string::String,
+    /// The name of its version.
+    #[prost(string, tag = "18")]
+    pub version_name: ::prost::alloc::string::String,
+    /// With KIND_STATE: its PONTOON_SESSION_KEY, 32 bytes.
+    #[prost(bytes = "bytes", tag = "19")]
+    pub session_key: ::prost::bytes::Bytes,
+    /// With KIND_STATE: its PONTOON_SESSION_SERIAL.
+    #[prost(uint64, tag = "20")]
+    pub serial: u64,
+}
+/// Nested message and enum types in `SessionEvent`.
+pub mod session_event {
+    /// What has happened.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+    #[repr(i32)]
+    pub enum Kind {
+        /// The session has ended.
+        Ended = 0,
+        /// It has got its slot.
+        Opened = 1,
+        /// A call has got no session. The id only identifies this event.
+        Failed = 2,
+        /// Its restore or its save has a result.
+        State = 3,
+        /// A worker was unreachable, and has returned. The event has no session.
+        Paused = 4,
+    }
+    impl Kind {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Ended => "KIND_ENDED",
+                Self::Opened => "KIND_OPENED",
+                Self::Failed => "KIND_FAILED",
+                Self::State => "KIND_STATE",
+                Self::Paused => "KIND_PAUSED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "KIND_ENDED" => Some(Self::Ended),
+                "KIND_OPENED" => Some(Self::Opened),
+                "KIND_FAILED" => Some(Self::Failed),
+                "KIND_STATE" => Some(Self::State),
+                "KIND_PAUSED" => Some(Self::Paused),
+                _ => None,
+            }
+        }
+    }
 }
 /// Selects calls by the first of these that is set: `request_id`, `key`, and `tenant` with `subject`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1395,6 +1499,9 @@ pub struct Refused {
     /// The time since the rejection, in milliseconds.
     #[prost(uint64, tag = "4")]
     pub ago_ms: u64,
+    /// The session's id, 16 bytes.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub request_id: ::prost::bytes::Bytes,
 }
 /// Requests the callee's diagnostics.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1937,6 +2044,8 @@ pub enum CallResult {
     Rejected = 3,
     /// A worker or the cluster has failed.
     Failed = 4,
+    /// It is still in flight.
+    Open = 5,
 }
 impl CallResult {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1950,6 +2059,7 @@ impl CallResult {
             Self::ClientError => "CALL_RESULT_CLIENT_ERROR",
             Self::Rejected => "CALL_RESULT_REJECTED",
             Self::Failed => "CALL_RESULT_FAILED",
+            Self::Open => "CALL_RESULT_OPEN",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1960,6 +2070,7 @@ impl CallResult {
             "CALL_RESULT_CLIENT_ERROR" => Some(Self::ClientError),
             "CALL_RESULT_REJECTED" => Some(Self::Rejected),
             "CALL_RESULT_FAILED" => Some(Self::Failed),
+            "CALL_RESULT_OPEN" => Some(Self::Open),
             _ => None,
         }
     }

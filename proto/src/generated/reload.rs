@@ -168,6 +168,15 @@ pub struct Snapshot {
     /// The number of requests that wait to be forwarded.
     #[prost(uint64, tag = "6")]
     pub waiting: u64,
+    /// An encoded `pontoon.peer.v1.ClosesReply` with the newest events of each kind.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub history: ::prost::bytes::Bytes,
+    /// An encoded `pontoon.peer.v1.CallsReply` with the recent calls.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub calls: ::prost::bytes::Bytes,
+    /// The same with the merged rejections.
+    #[prost(bytes = "bytes", tag = "9")]
+    pub rejections: ::prost::bytes::Bytes,
 }
 /// The old process's last message: the successor is active.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -329,6 +338,9 @@ pub struct Call {
     /// Only `--manage` allows its route.
     #[prost(bool, tag = "14")]
     pub needs_manage: bool,
+    /// The time since its start.
+    #[prost(uint64, tag = "15")]
+    pub age_ms: u64,
     /// The reason why its credential was accepted, besides its key.
     #[prost(oneof = "call::Basis", tags = "11, 12, 13")]
     pub basis: ::core::option::Option<call::Basis>,

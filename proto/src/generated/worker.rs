@@ -29,7 +29,7 @@ pub struct SidecarMessage {
     /// The kind of message.
     #[prost(
         oneof = "sidecar_message::Message",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13"
     )]
     pub message: ::core::option::Option<sidecar_message::Message>,
 }
@@ -74,6 +74,9 @@ pub mod sidecar_message {
         /// The progress of --restore and --save, whenever it has changed.
         #[prost(message, tag = "12")]
         Saves(super::Saves),
+        /// The sidecar had received no ping from any node for this many milliseconds. It tells only the node whose ping came first.
+        #[prost(uint64, tag = "13")]
+        PausedMs(u64),
     }
 }
 /// The state of a session on a version with `--saved`.
@@ -160,6 +163,9 @@ pub struct Saves {
     /// All commands that fail, or have run for over a minute.
     #[prost(message, repeated, tag = "2")]
     pub troubles: ::prost::alloc::vec::Vec<Trouble>,
+    /// The sidecar has ended its sessions, because it was asked to stop.
+    #[prost(bool, tag = "3")]
+    pub is_stopping: bool,
 }
 /// A command that an operator should look at.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -22,7 +22,7 @@ use http_body_util::Full;
 use pontoon_proto::admin as pb;
 use recent::RecentEvents;
 use serde::Serialize;
-use snapshot::{ClusterSnapshot, Searches};
+use snapshot::ClusterSnapshot;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 /// The static files: path, content type and body.
-const FILES: [(&str, &str, &str); 7] = [
+const FILES: [(&str, &str, &str); 8] = [
     ("/", "text/html; charset=utf-8", include_str!("page.html")),
     (
         "/console/page.css",
@@ -52,6 +52,11 @@ const FILES: [(&str, &str, &str); 7] = [
         "/console/tables.mjs",
         "text/javascript; charset=utf-8",
         include_str!("tables.mjs"),
+    ),
+    (
+        "/console/search.mjs",
+        "text/javascript; charset=utf-8",
+        include_str!("search.mjs"),
     ),
     (
         "/console/sources.mjs",
@@ -80,8 +85,8 @@ pub struct Console {
     admin: crate::Context,
     access: AccessPolicy,
     snapshot: Shared<ClusterSnapshot>,
-    recent: Shared<RecentEvents>,
-    /// Cached with the search that selected their functions.
+    /// This and the graphs are cached with their search.
+    recent: Shared<(String, RecentEvents)>,
     graphs: Shared<(String, Graphs)>,
 }
 
@@ -172,6 +177,7 @@ impl Console {
         }
         let asked = query(&head.uri);
         let asked = |key| asked.get(key).map_or("", String::as_str);
+        let search = asked("q");
         match path {
             "/console/look" => {
                 let snapshot = shared(&self.snapshot, FRESH, async {
@@ -180,45 +186,38 @@ impl Console {
                 .await;
                 snapshot.map_or_else(
                     |status| failure(&status),
-                    |snapshot| {
-                        json(&snapshot.page(
-                            &self.admin,
-                            &Searches {
-                                functions: asked("functions"),
-                                workers: asked("workers"),
-                                sessions: asked("sessions"),
-                            },
-                        ))
-                    },
+                    |snapshot| json(&snapshot.page(&self.admin, &self.admin.search(search))),
                 )
             }
             "/console/graphs" => self
-                .graphs(asked("functions"))
+                .graphs(search)
                 .await
                 .map_or_else(|status| failure(&status), |graphs| json(&graphs.1)),
             "/console/lately" => {
-                let recent = shared(
-                    &self.recent,
-                    LATELY_FRESH,
-                    RecentEvents::gather(&self.admin),
-                )
-                .await;
-                recent.map_or_else(|status| failure(&status), |recent| json(&*recent))
+                let gather = async {
+                    Ok((
+                        search.to_owned(),
+                        RecentEvents::gather(&self.admin, search).await?,
+                    ))
+                };
+                let recent = shared_by_search(&self.recent, search, gather).await;
+                recent.map_or_else(|status| failure(&status), |recent| json(&recent.1))
             }
             "/console/calls" => {
                 let request = pb::ListCallsRequest {
-                    id: asked("id").trim().to_owned(),
-                    user: asked("user").to_owned(),
-                    tenant: asked("tenant").to_owned(),
-                    function: asked("function").to_owned(),
                     slower_ms: asked("slower_ms").parse().unwrap_or(0),
                     results: asked("results")
                         .split_terminator(',')
                         .map(str::to_owned)
                         .collect(),
                     limit: recent::ROWS,
+                    includes_open: true,
+                    ..Default::default()
                 };
-                let calls = self.admin.list_calls(&request).await;
+                let calls = self
+                    .admin
+                    .search_calls(&request, Some(self.admin.search_with_history(search).await))
+                    .await;
                 calls.map_or_else(|status| failure(&status), |calls| json(&calls))
             }
             "/console/explain" => {
@@ -230,22 +229,18 @@ impl Console {
     }
 
     async fn graphs(&self, search: &str) -> Result<Arc<(String, Graphs)>, Status> {
-        self.graphs
-            .lock()
-            .await
-            .take_if(|(_, last)| last.0 != search);
         let gather = async {
             let functions = shared(&self.snapshot, FRESH, async {
                 ClusterSnapshot::at(&self.admin)
             })
             .await?
-            .function_ids(search);
+            .function_ids(&self.admin.search(search));
             Ok((
                 search.to_owned(),
                 Graphs::gather(&self.admin, &functions).await,
             ))
         };
-        shared(&self.graphs, LATELY_FRESH, gather).await
+        shared_by_search(&self.graphs, search, gather).await
     }
 
     /// Authenticates a viewer's token: a Bearer token, as in the admin API, or the password of HTTP Basic, which
@@ -286,6 +281,24 @@ async fn shared<T>(
     let answer = Arc::new(make.await?);
     *last = Some((pontoon_net::clock::now(), Arc::clone(&answer)));
     Ok(answer)
+}
+
+/// As [`shared`], for a value that depends on a search. Another viewer's search replaces it.
+async fn shared_by_search<T>(
+    last: &Shared<(String, T)>,
+    search: &str,
+    make: impl Future<Output = Result<(String, T), Status>>,
+) -> Result<Arc<(String, T)>, Status> {
+    let mut last = last.lock().await;
+    if let Some((_, known)) = last
+        .as_ref()
+        .filter(|(made, known)| made.elapsed() < LATELY_FRESH && known.0 == search)
+    {
+        return Ok(Arc::clone(known));
+    }
+    let made = Arc::new(make.await?);
+    *last = Some((pontoon_net::clock::now(), Arc::clone(&made)));
+    Ok(made)
 }
 
 fn query(uri: &Uri) -> HashMap<String, String> {

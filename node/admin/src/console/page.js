@@ -2,6 +2,7 @@
 //
 // Names and reasons are untrusted: they are only ever set as text, never as markup.
 import { graph, sparkline } from "/console/graphs.mjs";
+import { address, callsKind, find, search, watch } from "/console/search.mjs";
 import { lacksNodes, load, markSections, request, sources, timeOfDay } from "/console/sources.mjs";
 import { $, commands, fill, heading, make, update } from "/console/tables.mjs";
 
@@ -11,7 +12,12 @@ const GRAPHS_EVERY = 5000;
 const CALLS_EVERY = 5000;
 const FAILED_CLOSE_FOR = 300000;
 const FAILED_CLOSES = ["broken", "silent", "protocol", "refused", "worker_dead", "key_invalid"];
-const LISTS = ["functions", "workers", "sessions"];
+
+/** The share of a rate or budget from which a user is marked. */
+const NEAR_LIMIT = 0.8;
+
+/** The sections that a search filters. */
+const SEARCHED = ["services", "users", "failed", "rejected", "workers", "departed", "functions", "calls", "sessions", "events"];
 
 const count = (number) => number.toLocaleString("en");
 const several = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
@@ -45,48 +51,39 @@ const byName = (row) => row.name;
 
 /** How many there are, and how many of them are shown. */
 function amount({ total, found, rows }) {
-  const matching = found ?? total;
-  const shown = rows.length < matching ? `, ${count(rows.length)} shown` : "";
-  return found !== null && found < total ? `${count(found)} of ${count(total)}${shown}` : count(total) + shown;
+  const shown = rows.length < found ? `, ${count(rows.length)} shown` : "";
+  return (found < total ? `${count(found)} of ${count(total)}` : count(total)) + shown;
 }
 
-/** A cell that links to a section, and selects something there. */
-function anchor(text, section, values, select) {
-  return [[text, values], () => {
-    const element = make("a", "link", text);
-    element.href = `#${section}`;
-    element.title = `Show ${section}`;
-    element.addEventListener("click", () => {
-      select();
-      turn();
+/** The length of a list of recent things, which may be cut. */
+const last = (rows, isCut) => (isCut ? `the last ${count(rows.length)}` : count(rows.length));
+
+/** A cell that searches for exactly this name, and goes to a section if it has one. */
+function link(text, name, section) {
+  return [[text, name], () => {
+    const element = make("a", "link name", text);
+    element.href = address(`"${name}"`);
+    element.title = section ? `Show ${section}` : `Find ${name}`;
+    element.addEventListener("click", (event) => {
+      if (event.ctrlKey || event.metaKey || event.shiftKey) return;
+      event.preventDefault();
+      target = section ?? "found";
+      find(`"${name}"`);
     });
     return element;
   }];
 }
 
-const link = (text, section, search) => anchor(text, section, search, () => ($(`find-${section}`).value = search));
+/** The element to scroll to once the results of a search have arrived. */
+let target = null;
 
-/** The user or function whose calls are listed, with its name. */
-let callsOf = {};
-
-function selectCalls(filter, id = "") {
-  [callsOf, $("find-calls").value] = [filter, id];
-}
-
-/** A user's name, which links to their calls. */
-const userLink = ({ user, tenant }) => (user ? anchor(user, "calls", tenant, () => selectCalls({ name: user, user, tenant })) : "");
-
-/** A function's name, which links to its graphs, and to its calls below them. */
-const functionLink = (name, id) => anchor(name, "functions", id, () => {
-  $("find-functions").value = id;
-  selectCalls({ name, function: id });
-});
+const nameLink = (name) => (name ? link(name, name) : ["", String]);
 
 const slots = ({ slots_used, slots }) => [[slots_used, slots], ([used, all]) => use(used, all)];
 
 /** The slots in use, which link to their sessions. */
-function slotsLink(row) {
-  const [values, maker] = link("", "sessions", row.id);
+function slotsLink(row, name) {
+  const [values, maker] = link("", name, "sessions");
   return [[values, row.slots_used, row.slots], () => {
     const anchor = maker();
     anchor.append(use(row.slots_used, row.slots));
@@ -117,7 +114,8 @@ function health({ verdict: { level, text, stale }, problems, warnings, notes, fu
   findings($("impact"), [...problems.rows, ...warnings.rows].filter((row) => row.affects_calls));
   findings($("problems"), problems.rows.filter((row) => !row.affects_calls));
   findings($("warnings"), warnings.rows.filter((row) => !row.affects_calls));
-  findings($("notes"), notes.rows);
+  const cut = [problems, warnings, notes].reduce((sum, { total, rows }) => sum + total - rows.length, 0);
+  findings($("notes"), [...notes.rows, ...(cut ? [{ what: [`${count(cut)} more findings are not shown`], total: 1, cure: "run `pontoon status`" }] : [])]);
 }
 
 /** Fills a list of problems or warnings, if they have changed. */
@@ -151,7 +149,7 @@ function state(text) {
 
 /** A worker's name is usually its local address, so its host comes first. */
 const workerName = (worker) => [[worker.host, worker.name || worker.id || ""], ([host, name]) =>
-  host && host !== name ? make("span", "", host, " ", make("span", "soft", name)) : name];
+  host && host !== name ? make("span", "name", host, " ", make("span", "soft", name)) : make("span", "name", name)];
 
 /** A worker's name, which opens its details. */
 function workerDetails(worker) {
@@ -168,14 +166,14 @@ const FUNCTION_STATES = { down: "bad", failing: "bad", busy: "warn", serving: "g
 function showFunctions({ functions }, graphs) {
   title("functions", amount(functions));
   fill("functions", functions.rows, byId, (row) => [
-    functionLink(row.name, row.id),
+    link(row.name, row.qualified_name),
     row.tenant,
     [row.state, , FUNCTION_STATES[row.state]],
-    link(`${count(row.workers_ready)} of ${count(row.workers)}`, "workers", row.id),
-    slotsLink(row),
+    link(`${count(row.workers_ready)} of ${count(row.workers)}`, row.qualified_name, "workers"),
+    slotsLink(row, row.qualified_name),
     [count(row.waiting), , row.waiting ? "warn" : "soft"],
     ...["rate", "errors", "latency"].map((kind) => [graphs?.functions[row.id] ?? [], (points) => sparkline(kind, points)]),
-  ], functions.total ? "No function matches this search." : "No functions yet.");
+  ], "No functions yet.");
   if (!graphs) return;
   const only = functions.total > 1 && functions.found === 1 ? functions.rows[0] : null;
   const points = only ? graphs.functions[only.id] ?? graphs.total.map(() => [0, 0, null, null, 0, 0]) : graphs.total;
@@ -191,12 +189,10 @@ function fold(section, isWell) {
 }
 
 /** A cell, followed by what it belongs to. */
-const qualified = ([values, maker], owner) => [[values, owner], () => make("span", "", maker(values), " ", make("span", "soft", owner))];
+const qualified = ([values, maker], owner) => [[values, owner], () => make("span", "", maker(values), owner ? make("span", "soft", " ", make("span", "name", owner)) : "")];
 
 /** A model with its function, or else the function. */
-function modelLink(model, name, id) {
-  return qualified(id ? functionLink(model || name, id) : [model, String], model && name);
-}
+const modelLink = (model, name) => qualified(nameLink(model || name), model && name);
 
 const severalTenants = (rows) => rows.some((row) => row.tenant !== rows[0].tenant);
 
@@ -207,11 +203,11 @@ function showServices({ services, url, certificate_expires_unix: expiry, unix_ms
   if (address.textContent !== `${url} ${certificate}`) address.replaceChildren(make("code", "", url), " ", make("span", "soft", certificate));
   title("services", amount(services));
   fill("services", services.rows, (row) => [row.function_id, row.model], (row) => [
-    modelLink(row.model, row.qualified_function, row.function_id),
+    modelLink(row.model, row.qualified_function),
     [row.state, , FUNCTION_STATES[row.state]],
     slots(row),
     [count(row.waiting), , row.waiting ? "warn" : "soft"],
-    link(machines(row), "workers", row.function_id),
+    link(machines(row), row.model || row.qualified_function, "workers"),
   ], "No functions yet.");
 }
 
@@ -225,19 +221,28 @@ function span(seconds) {
   return seconds < 3600 ? `${Math.round(seconds / 60)} min` : `${(seconds / 3600).toFixed(1)} h`;
 }
 
-function showUsers({ users: { rows }, user_count }) {
-  title("users", `${amount({ total: user_count, found: null, rows })}, since 00:00 UTC`);
+/** The part of a user's budget and rate that is used. */
+function limits(row) {
+  const all = [[row.budget_tokens_used, row.budget_tokens, "tokens"], [row.rate_used, row.rate, "calls a minute"]].filter(([, limit]) => limit);
+  if (!all.length) return ["–", , "soft"];
+  const [used, limit, unit] = all.toSorted((one, other) => other[0] / other[1] - one[0] / one[1])[0];
+  const [mark, kind] = used >= limit ? ["over: ", "bad"] : used >= NEAR_LIMIT * limit ? ["near: ", "warn"] : ["", ""];
+  return [`${mark}${Math.floor((100 * used) / limit)} % of ${count(limit)} ${unit}`, , kind];
+}
+
+function showUsers({ users: { rows }, user_count, users_found }) {
+  title("users", `${amount({ total: user_count, found: users_found, rows })}, since 00:00 UTC`);
   const hasTenants = severalTenants(rows);
   const tokens = (number) => (number ? count(number) : ["–", , "soft"]);
   fill("users", rows, (row) => [row.tenant, row.user], (row) => [
-    qualified(userLink(row) || ["", String], hasTenants ? row.tenant : ""),
+    qualified(nameLink(row.user), hasTenants ? row.tenant : ""),
     count(row.calls),
     [count(row.failures), , row.failures ? "warn" : "soft"],
     [count(row.rejections), , row.rejections ? "warn" : "soft"],
     span(row.slot_seconds),
     tokens(row.input_tokens),
     tokens(row.output_tokens),
-    row.budget_tokens ? `${Math.floor((100 * row.budget_tokens_used) / row.budget_tokens)} % of ${count(row.budget_tokens)}` : tokens(0),
+    limits(row),
   ], "No calls yet today.");
 }
 
@@ -259,7 +264,7 @@ function show(look) {
     `${count(region.workers_ready)} of ${count(region.workers)}`,
     region.tolerates,
   ], "No regions yet: the initial members are discovering each other.");
-  title("groups", count(look.groups.total));
+  title("groups", amount(look.groups));
   fill("groups", look.groups.rows, byName, (group) => [
     group.name,
     group.leader || ["none", , "bad"],
@@ -287,34 +292,36 @@ function show(look) {
   fill("workers", look.workers.rows, byId, (worker) => [
     workerDetails(worker),
     state(worker.problem ? `${worker.state}: ${worker.problem}` : worker.state),
-    slotsLink(worker),
-    functionLink(worker.function, worker.function_id),
+    slotsLink(worker, worker.id),
+    nameLink(worker.qualified_function),
     worker.region,
     worker.source_address,
     worker.sidecar_version,
     worker.attached_at.length > 2 ? `${worker.attached_at.length} nodes` : worker.attached_at.join(", "),
     worker.round_trip_ms === null ? "" : trip(Math.max(100, 1000 * worker.round_trip_ms)),
-  ], look.workers.total ? "No worker matches this search." : "No worker is attached.");
+  ], "No worker is attached.");
   title("sessions", amount(look.sessions));
   fill("sessions", look.sessions.rows, (session) => session.request_id, (session) => [
-    [session.request_id, explainer, "id"],
-    userLink({ user: userName(session), tenant: session.tenant }),
+    sessionLink(session),
+    qualified(nameLink(userName(session)), severalTenants(look.sessions.rows) ? session.tenant : ""),
     state(session.state),
-    session.worker_id ? link(session.worker || session.worker_id, "workers", session.worker_id) : "",
-    session.worker_id ? session.slot : "",
-    functionLink(session.function, session.function_id),
-    session.tenant,
+    session.worker_id ? link(session.machine || session.worker_id, session.worker_id, "workers") : "",
+    nameLink(session.qualified_function),
+    span(session.age_ms / 1000),
     session.region,
     session.entered_at.join(", "),
-  ], look.sessions.total ? "No session matches this search. To explain a session that has ended, enter its full ID." : "No session is open.");
+  ], "No session is open.");
   $("from").textContent = `Cluster ${look.cluster.slice(0, 8)}, as seen by node ${look.node}, which runs Pontoon ${look.build}.`;
 }
 
 const userName = ({ subject, key_id }) => subject || (key_id && `key ${key_id}`);
 
-function explainer(id) {
-  const button = make("button", "link", id);
-  button.title = "Explain this session";
+/** A session's name, or else the start of its id. */
+const sessionLink = ({ request_id: id, name }) => (id ? [[id, name], () => explainer(id, name || id.slice(0, 8))] : "");
+
+function explainer(id, text) {
+  const button = make("button", "link name", text);
+  button.title = `Explain session ${id}`;
   button.addEventListener("click", () => explain(id));
   return button;
 }
@@ -324,57 +331,64 @@ function milliseconds(us) {
   return us < 1e6 ? `${Math.floor(us / 1000)} ms` : `${(us / 1e6).toFixed(1)} s`;
 }
 
-const RESULTS = { failed: "bad", rejected: "warn", client_error: "warn" };
+const RESULTS = { open: "good", failed: "bad", rejected: "warn", client_error: "warn" };
 
-const callId = (call) => (call.result === "rejected" && call.count > 1 ? [call.tenant, call.user, call.reason] : [call.id, call.time_unix_ms]);
-const caller = (call, calls) => qualified(userLink(call) || ["", String], severalTenants(calls) ? call.tenant : "");
-const callStart = (call, calls) => [[call.time_unix_ms, clock], caller(call, calls), modelLink(call.model, call.function, call.function_id)];
-const status = (call) => [call.status, , RESULTS[call.result]];
+const callId = (call) => (call.count > 1 ? [call.tenant, call.user, call.reason] : [call.id, call.node, call.time_unix_ms, call.total_us]);
+const caller = (call, calls) => qualified(nameLink(call.user), severalTenants(calls) ? call.tenant : "");
+const callStart = (call, calls) => [[call.time_unix_ms, clock], caller(call, calls), modelLink(call.model, call.function)];
+const callSession = (call) => sessionLink({ request_id: call.session_id });
+const status = (call) => [call.result === "open" ? "open" : call.status, , RESULTS[call.result]];
 const reason = (text) => [text, () => make("span", "", ...commands(text))];
 
 function showCalls({ data, error }) {
-  $("calls-of").hidden = !callsOf.name || $("find-calls").value !== "";
-  update($("calls-of"), callsOf.name, () => [`Only ${callsOf.name} ×`]);
   const problem = error?.status === 400 || error?.status === 404 ? error.message : "";
   const calls = problem ? [] : data?.calls ?? [];
-  title("calls", data?.has_more && !problem ? `the last ${count(calls.length)}` : count(calls.length));
+  title("calls", last(calls, data?.has_more && !problem));
   fill("calls", calls, callId, (call) => [
     ...callStart(call, calls),
-    call.machine,
+    nameLink(call.machine),
     status(call),
     ...[call.queue_us, call.first_byte_us, call.total_us].map(milliseconds),
     call.input_tokens || call.output_tokens ? `${count(call.input_tokens)} in, ${count(call.output_tokens)} out` : "",
     reason(call.count > 1 ? `${call.reason} (${count(call.count)} times)` : call.reason),
+    callSession(call),
   ], problem || "No recent call matches.");
 }
 
-function showLately({ failed, rejected, audit, closes: { closes }, departed }) {
-  $("failed").hidden = !failed.calls.length && !lacksNodes(failed);
-  title("failed", failed.has_more ? `the last ${count(failed.calls.length)}` : count(failed.calls.length));
-  fill("failed", failed.calls, callId, (call) => [...callStart(call, failed.calls), call.machine, status(call), reason(call.reason)], "None at the other nodes.");
-  $("rejected").hidden = !rejected.calls.length && !rejected.unidentified && !lacksNodes(rejected);
-  title("rejected", "by user and reason");
+function showLately({ failed, rejected, audit, closes: { closes }, departed, events: { events }, rows_max }) {
+  const recent = (rows) => last(rows, rows.length >= rows_max);
+  title("events", recent(events));
+  fill("events", events, (event) => [event.request_id, event.worker, event.text], (event) => [
+    [event.time_unix_ms, clock],
+    sessionLink(event),
+    nameLink(event.user),
+    nameLink(event.worker),
+    nameLink(event.function),
+    event.text,
+  ], "No session has ended or failed recently.");
+  title("failed", last(failed.calls, failed.has_more));
+  fill("failed", failed.calls, callId, (call) => [...callStart(call, failed.calls), nameLink(call.machine), status(call), reason(call.reason), callSession(call)], "None at the other nodes.");
+  title("rejected", `${last(rejected.calls, rejected.has_more)}, by user and reason`);
   fill("rejected", rejected.calls, (call) => [call.tenant, call.user, call.reason], (call) => [
     ...callStart(call, rejected.calls),
     `${count(call.count)} ×`,
     status(call),
     reason(call.reason),
   ], "None of a known user.");
-  $("unidentified").textContent = rejected.unidentified ? `Not listed: ${several(rejected.unidentified, "call")} with an unknown credential or none.` : "";
-  $("departed").hidden = !departed.workers.length;
-  title("departed", "in the last hour");
+  $("unidentified").textContent = rejected.unidentified ? `Not listed: ${several(rejected.unidentified, "call")} with an unknown credential or none. Search for the id of one.` : "";
+  title("departed", `${recent(departed.workers)} in the last hour`);
   fill("departed", departed.workers, byId, (worker) => [[worker.time_unix_ms, clock], workerDetails(worker), worker.function, reason(worker.reason)], "");
-  title("lately", "changes by operators and the autopilot");
+  title("lately", `${recent(audit)} by operators and the autopilot`);
   fill("lately", audit.toReversed(), (entry) => [entry.index, entry.what], (entry) => [
     entry.time_unix_ms ? [entry.time_unix_ms, clock] : "",
     entry.subject || entry.actor,
     reason(entry.what),
   ], "No changes yet.");
   fold("closes", !closes.some((close) => close.ago_ms < FAILED_CLOSE_FOR && FAILED_CLOSES.includes(close.reason)));
-  title("closes", "of workers and sidecars");
+  title("closes", `${recent(closes)} of workers and sidecars`);
   fill("closes", closes, (close) => [close.node, close.worker_id, close.request_id, close.lasted_ms], (close) => [
     [close.time_unix_ms, clock],
-    close.request_id ? [close.request_id, explainer, "id"] : "a sidecar's control stream",
+    sessionLink(close) || "a sidecar's control stream",
     [close.reason.replaceAll("_", " ") + (close.text ? `: ${close.text}` : "")],
     close.node,
   ], "No recently closed connections.");
@@ -384,7 +398,8 @@ async function explain(id) {
   const dialog = $("explain");
   $("explain-id").textContent = id;
   $("explain-summary").textContent = "Querying all nodes";
-  for (const part of ["facts", "happenings", "unheard"]) $(`explain-${part}`).replaceChildren();
+  for (const part of ["facts", "happenings", "others", "unheard"]) $(`explain-${part}`).replaceChildren();
+  $("explain-others-title").hidden = true;
   $("explain-calls").hidden = true;
   if (!dialog.open) dialog.showModal();
   try {
@@ -394,18 +409,26 @@ async function explain(id) {
     $("explain-calls").dataset.id = told.request_id;
     $("explain-calls").hidden = false;
     const facts = {
+      Name: told.name,
       User: userName(told),
       Region: told.region,
       Worker: [told.worker_host, told.worker, told.worker_id].filter(Boolean).join(", "),
       Slot: told.slot ?? "",
       Function: told.qualified_function,
+      Version: told.version,
       Tenant: told.tenant,
+      "Session key": told.session_key,
+      Serial: told.serial,
     };
     for (const [name, value] of Object.entries(facts)) {
       if (value !== "") $("explain-facts").append(make("dt", "", name), make("dd", "", String(value)));
     }
     $("explain-happenings").append(...told.happenings.map((one) =>
       make("li", "", clock(one.time_unix_ms), make("span", "soft", one.node), make("span", "", ...commands(one.text)))));
+    $("explain-others-title").hidden = !told.others.length;
+    $("explain-others-title").textContent = told.name ? "Other sessions with this name" : "Other sessions of this user";
+    $("explain-others").append(...told.others.map((one) =>
+      make("li", "", clock(one.time_unix_ms), make("span", "", explainer(one.request_id, one.request_id.slice(0, 8))), make("span", "", one.text))));
     if (told.unheard.length) {
       $("explain-unheard").textContent = `These nodes did not respond, so their events are missing: ${told.unheard.join(", ")}`;
     }
@@ -441,21 +464,35 @@ function render() {
   showCalls(calls);
   showConnection(look);
   markSections();
+  showFound(lately.data);
 }
 
-const searchFields = () => Object.fromEntries(LISTS.map((list) => [list, $(`find-${list}`).value]));
-
-/** An id finds its call whatever else is selected. */
-function callsQuery() {
-  const id = $("find-calls").value;
-  return id ? { id } : { ...callsOf, ...Object.fromEntries(new URLSearchParams($("calls-kind").value)) };
+/** Hides the sections that have nothing to show, and says what the others are filtered by. */
+function showFound(lately) {
+  const isEmpty = (section) => !$(section).querySelector("tbody tr:not(.none)");
+  const hasNews = { failed: lately && lacksNodes(lately.failed), rejected: lately && (lacksNodes(lately.rejected) || (!search() && lately.rejected.unidentified)) };
+  for (const section of SEARCHED) {
+    const isOptional = search() ? section !== "calls" || !Object.keys(callsKind()).length : ["failed", "rejected", "departed"].includes(section);
+    $(section).hidden = isOptional && isEmpty(section) && !hasNews[section];
+  }
+  const isCurrent = ["look", "lately", "calls"].every((name) => sources[name].search === search());
+  const name = search().startsWith('"') ? search() : `“${search()}”`;
+  const text = !isCurrent ? `Searching for ${name}.` : SEARCHED.every(isEmpty) ? `Nothing matches ${name}.` : `The lists of users, functions, workers, sessions and calls show only what matches ${name}.`;
+  $("found").hidden = !search();
+  update($("found-text"), text, () => [text]);
+  if (isCurrent && target) {
+    $($(target).hidden ? "found" : target).scrollIntoView();
+    target = null;
+  }
 }
+
+const query = () => ({ q: search() });
 
 /** The sources that need a request to every node: the interval of each, and its query. */
 const SLOW = {
-  lately: [LATELY_EVERY, () => ({})],
-  graphs: [GRAPHS_EVERY, () => ({ functions: $("find-functions").value })],
-  calls: [CALLS_EVERY, callsQuery],
+  lately: [LATELY_EVERY, query],
+  graphs: [GRAPHS_EVERY, query],
+  calls: [CALLS_EVERY, () => ({ ...query(), ...callsKind() })],
 };
 
 /** The time and the query of each one's last request. */
@@ -465,7 +502,7 @@ let timer;
 /** Refreshes the page and schedules the next refresh. A search starts another turn immediately. */
 async function turn() {
   clearTimeout(timer);
-  if (await load("look", searchFields)) render();
+  if (await load("look", query)) render();
   for (const [name, [interval, query]] of Object.entries(sources.look.error ? {} : SLOW)) {
     const [time, last] = requested[name] ?? [];
     if (last === JSON.stringify(query()) && Date.now() - time < interval && !sources[name].error) continue;
@@ -476,28 +513,22 @@ async function turn() {
   if (!document.hidden) timer = setTimeout(turn, EVERY);
 }
 
-for (const list of [...LISTS, "calls"]) {
-  $(`find-${list}`).addEventListener("input", () => {
-    clearTimeout(timer);
-    timer = setTimeout(turn, 200);
-  });
-}
-$("ask").addEventListener("submit", (event) => {
+watch((isTyping) => {
+  clearTimeout(timer);
+  timer = setTimeout(turn, isTyping ? 200 : 0);
+  showFound(sources.lately.data);
+});
+$("search").addEventListener("submit", (event) => {
   event.preventDefault();
-  const id = $("find-sessions").value.trim();
-  if (id) explain(id);
-  else $("find-sessions").focus();
+  const isSession = [...(sources.look.data?.sessions.rows ?? []), ...(sources.lately.data?.events.events ?? [])].some((row) => row.request_id === search());
+  if (isSession) explain(search());
+  else $("found").scrollIntoView();
 });
-$("calls-kind").addEventListener("change", turn);
-$("calls-of").addEventListener("click", () => {
-  selectCalls({});
-  turn();
-});
-$("explain-calls").addEventListener("click", ({ target }) => {
+$("found-clear").addEventListener("click", () => find(""));
+$("explain-calls").addEventListener("click", (event) => {
   $("explain").close();
-  selectCalls({}, target.dataset.id);
-  $("find-calls").focus();
-  turn();
+  target = "calls";
+  find(event.target.dataset.id);
 });
 $("sign-in").addEventListener("click", () => location.reload());
 document.addEventListener("visibilitychange", () => document.hidden || turn());

@@ -1,11 +1,16 @@
-//! Gathers the web console's recent events: today's users, failed and rejected calls, the audit log, closed connections, and workers that have left.
+//! Gathers the web console's recent events: today's users, failed and rejected calls, the events of sessions, the audit log, closed
+//! connections, and workers that have left.
 
-use crate::view;
+use super::snapshot::has_id;
+use crate::{events, view};
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId, WorkerId};
-use pontoon_proto::peer::{Closed, ClosesRequest};
+use pontoon_proto::peer::session_event::Kind;
+use pontoon_proto::peer::{Closed, ClosesRequest, Search};
 use pontoon_raft::catalog::Catalog;
+use pontoon_raft::directory::worker::Worker;
 use serde::Serialize;
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use tonic::Status;
 use uuid::Uuid;
@@ -19,19 +24,32 @@ const CALLS: u32 = 20;
 /// How long a worker that has left is shown, in milliseconds.
 const DEPARTED_FOR_MS: u64 = 3_600_000;
 
+/// The percentage of a rate or budget from which a user comes first. The page marks the same ones.
+const NEAR_LIMIT: u64 = 80;
+
 /// The number of closed control streams that each node is asked for.
 const STREAMS_MAX: u32 = 1_000;
 
 #[derive(Serialize)]
 pub(super) struct RecentEvents {
-    /// The first rows of today's usage, and the number of all.
+    /// The first rows of today's usage, and the numbers of all and of the matching ones.
     users: pb::UsageReply,
     user_count: usize,
+    users_found: usize,
+    events: Events,
+    /// Each list whose length is this has been cut.
+    rows_max: u32,
     failed: pb::ListCallsReply,
     rejected: pb::ListCallsReply,
     audit: Vec<pb::Audit>,
     closes: pb::ListClosesReply,
     departed: Departures,
+}
+
+#[derive(Serialize)]
+struct Events {
+    events: Vec<pb::SessionEvent>,
+    unheard: Vec<String>,
 }
 
 #[derive(Default, Serialize)]
@@ -53,7 +71,8 @@ struct Departed {
 }
 
 impl RecentEvents {
-    pub(super) async fn gather(admin: &crate::Context) -> Result<Self, Status> {
+    pub(super) async fn gather(admin: &crate::Context, text: &str) -> Result<Self, Status> {
+        let search = admin.search_with_history(text).await;
         let request = pb::ListClosesRequest {
             limit: ROWS,
             ..Default::default()
@@ -67,16 +86,33 @@ impl RecentEvents {
             limit: CALLS,
             ..Default::default()
         });
-        let (closes, departed, users, failed, rejected) = tokio::join!(
+        let (closes, departed, users, failed, rejected, found) = tokio::join!(
             admin.list_closes(&request),
-            departed(admin),
+            departed(admin, &search),
             admin.usage(&today),
-            admin.list_calls(&failed),
-            admin.list_calls(&rejected)
+            admin.search_calls(&failed, Some(search.clone())),
+            admin.search_calls(&rejected, Some(search.clone())),
+            admin.find_events(search.clone(), ROWS)
         );
         let mut users = users?;
         let user_count = users.rows.len();
+        users
+            .rows
+            .retain(|row| search.matches(&row.user) || has_id(&search, [&row.key_id]));
+        let users_found = users.rows.len();
+        users.rows.sort_by_key(|row| {
+            Reverse(Some(percent_of_limit(row)).filter(|percent| *percent >= NEAR_LIMIT))
+        });
         users.rows.truncate(ROWS as usize);
+        // An open session is in the list of sessions.
+        let events = found
+            .events
+            .iter()
+            .filter(|event| event.kind() != Kind::Opened && event.reason != "restored");
+        let events = Events {
+            events: events.take(ROWS as usize).map(events::describe).collect(),
+            unheard: found.unheard,
+        };
         let catalog = admin.catalog();
         let mut audit = admin
             .list_audit(&pb::ListAuditRequest {
@@ -90,6 +126,9 @@ impl RecentEvents {
         Ok(Self {
             users,
             user_count,
+            users_found,
+            events,
+            rows_max: ROWS,
             failed: failed?,
             rejected: rejected?,
             audit,
@@ -99,7 +138,20 @@ impl RecentEvents {
     }
 }
 
-async fn departed(admin: &crate::Context) -> Departures {
+/// The highest share that a user has used of any limit.
+fn percent_of_limit(row: &pb::Usage) -> u64 {
+    let limits = [
+        (row.budget_tokens_used, row.budget_tokens),
+        (row.rate_used, row.rate),
+    ];
+    limits
+        .into_iter()
+        .filter_map(|(used, limit)| used.saturating_mul(100).checked_div(limit))
+        .max()
+        .unwrap_or(0)
+}
+
+async fn departed(admin: &crate::Context, search: &Search) -> Departures {
     let request = ClosesRequest {
         limit: STREAMS_MAX,
         without_tunnels: true,
@@ -115,25 +167,42 @@ async fn departed(admin: &crate::Context) -> Departures {
         }
     }
     closed.retain(|one| one.request_id.is_empty() && one.ago_ms < DEPARTED_FOR_MS);
-    closed.sort_by_key(|one| std::cmp::Reverse(one.time_unix_ms));
-    let regions = admin.cluster.regions();
+    closed.sort_by_key(|one| Reverse(one.time_unix_ms));
+    // A worker that returns has a new id.
     let mut seen = BTreeSet::new();
-    let row = |one: Closed| {
-        let id = WorkerId::from_slice(&one.worker).filter(|id| seen.insert(*id))?;
-        let function = FunctionId::from_slice(&one.function).and_then(|id| catalog.function(id));
-        regions
-            .iter()
-            .all(|(_, group)| group.state().worker(id).is_none())
-            .then(|| Departed {
-                id,
-                function: function
-                    .map(|function| catalog.qualified_name(function.id))
+    for (_, group) in admin.cluster.regions() {
+        let names = |worker: &Worker| {
+            (
+                Some(worker.function),
+                worker.name.to_string(),
+                worker
+                    .host
+                    .as_ref()
+                    .map(|host| host.name.clone())
                     .unwrap_or_default(),
-                reason: reason(&one),
-                time_unix_ms: one.time_unix_ms,
-                name: one.name,
-                host: one.host,
-            })
+            )
+        };
+        seen.extend(group.state().workers().map(names));
+    }
+    let row = |one: Closed| {
+        let id = WorkerId::from_slice(&one.worker)?;
+        let function = FunctionId::from_slice(&one.function);
+        let is_found = search.matches(&one.name)
+            || search.matches(&one.host)
+            || search.matches_id(id.0)
+            || function.is_some_and(|id| search.matches_id(id.0));
+        let is_gone = seen.insert((function, one.name.clone(), one.host.clone()));
+        let function = function.and_then(|id| catalog.function(id));
+        (is_gone && is_found).then(|| Departed {
+            id,
+            function: function
+                .map(|function| catalog.qualified_name(function.id))
+                .unwrap_or_default(),
+            reason: reason(&one),
+            time_unix_ms: one.time_unix_ms,
+            name: one.name,
+            host: one.host,
+        })
     };
     departures
         .workers

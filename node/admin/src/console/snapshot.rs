@@ -7,7 +7,8 @@ use crate::{FunctionStatus, State, StatusRows};
 use pontoon_findings::{ClusterView, Headline, Severity, is_ready};
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::{FunctionId, RequestId, VersionId, WorkerId};
+use pontoon_proto::id::FunctionId;
+use pontoon_proto::peer::Search;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::KeyKind;
 use pontoon_raft::directory::{Directory, Session};
@@ -55,13 +56,6 @@ struct FunctionRow {
     status: FunctionStatus,
 }
 
-/// The texts in the page's search fields.
-pub(super) struct Searches<'a> {
-    pub(super) functions: &'a str,
-    pub(super) workers: &'a str,
-    pub(super) sessions: &'a str,
-}
-
 /// A region's totals.
 #[derive(Serialize)]
 struct Region {
@@ -101,7 +95,7 @@ pub(super) struct Page<'a> {
     regions: &'a [Region],
     nodes: Rows<&'a pb::Node>,
     groups: Rows<&'a pb::Group>,
-    workers: Rows<WorkerRow<'a>>,
+    workers: Rows<&'a pb::Worker>,
     sessions: Rows<SessionRow>,
 }
 
@@ -110,34 +104,30 @@ pub(super) struct Page<'a> {
 struct Rows<T> {
     /// The length of the whole list.
     total: usize,
-    /// The number of search matches. `None` if they were not counted.
-    found: Option<usize>,
+    /// The number of those that match the search.
+    found: usize,
     rows: Vec<T>,
 }
 
 impl<T> Rows<T> {
-    fn first(all: impl ExactSizeIterator<Item = T>, most: usize) -> Self {
+    fn first(all: impl ExactSizeIterator<Item = T>) -> Self {
+        Self::matching(all.len(), all)
+    }
+
+    fn matching(total: usize, mut found: impl Iterator<Item = T>) -> Self {
+        let rows = Vec::from_iter(found.by_ref().take(ROWS));
         Self {
-            total: all.len(),
-            found: None,
-            rows: all.take(most).collect(),
+            total,
+            found: rows.len() + found.count(),
+            rows,
         }
     }
-}
-
-#[derive(Serialize)]
-struct WorkerRow<'a> {
-    #[serde(flatten)]
-    worker: &'a pb::Worker,
-    function: String,
 }
 
 #[derive(Serialize)]
 struct SessionRow {
     #[serde(flatten)]
     session: pb::Session,
-    worker: String,
-    function: String,
     tenant: String,
 }
 
@@ -183,8 +173,8 @@ impl ClusterSnapshot {
         })
     }
 
-    /// The page's data, filtered by `searches`.
-    pub(super) fn page(&self, admin: &crate::Context, searches: &Searches<'_>) -> Page<'_> {
+    /// The page's data, filtered by a search.
+    pub(super) fn page(&self, admin: &crate::Context, search: &Search) -> Page<'_> {
         let catalog = admin.catalog();
         let directories: Vec<_> = admin.cluster.regions();
         let directories: Vec<_> = directories.iter().map(|(_, group)| group.state()).collect();
@@ -194,27 +184,24 @@ impl ClusterSnapshot {
             node: &self.seen.cluster.answered_by,
             unix_ms: self.unix_ms,
             missing: self.missing,
-            problems: Rows::first(self.problems.iter(), ROWS),
-            warnings: Rows::first(self.warnings.iter(), ROWS),
-            notes: Rows::first(self.notes.iter(), ROWS),
+            problems: Rows::first(self.problems.iter()),
+            warnings: Rows::first(self.warnings.iter()),
+            notes: Rows::first(self.notes.iter()),
             regions: &self.regions,
-            nodes: Rows::first(self.seen.nodes.iter(), ROWS),
-            groups: Rows::first(self.seen.groups.iter(), ROWS),
-            workers: self.workers(&catalog, searches.workers),
+            nodes: Rows::first(self.seen.nodes.iter()),
+            groups: Rows::first(self.seen.groups.iter()),
+            workers: self.workers(search),
             verdict: &self.verdict,
             url: &self.status.url,
             certificate_expires_unix: self.status.certificate_expires_unix,
-            services: Rows {
-                total: self.status.service_count as usize,
-                ..Rows::first(self.status.services.iter(), ROWS)
-            },
-            functions: self.functions(searches.functions),
-            sessions: self.sessions(&catalog, &directories, searches.sessions),
+            services: self.services(search),
+            functions: self.functions(search),
+            sessions: sessions(&catalog, &directories, search),
         }
     }
 
     /// The functions that the page shows for a search.
-    pub(super) fn function_ids(&self, search: &str) -> Vec<FunctionId> {
+    pub(super) fn function_ids(&self, search: &Search) -> Vec<FunctionId> {
         self.functions(search)
             .rows
             .iter()
@@ -222,130 +209,108 @@ impl ClusterSnapshot {
             .collect()
     }
 
-    fn functions(&self, search: &str) -> Rows<&FunctionRow> {
-        let id = search.trim().parse().ok();
-        let search = search.trim().to_lowercase();
-        let fits = |row: &&FunctionRow| {
-            id == Some(row.id)
-                || [&*format!("{}/{}", row.tenant, row.name), row.state]
-                    .iter()
-                    .any(|text| text.to_lowercase().contains(&search))
+    fn services(&self, search: &Search) -> Rows<&pb::Service> {
+        let all = &self.status.services;
+        let fits = |row: &&pb::Service| {
+            let mut names = [&row.model, &row.function, &row.qualified_function]
+                .into_iter()
+                .chain(&row.machines);
+            names.any(|name| search.matches(name)) || has_id(search, [&row.function_id])
         };
-        let mut rows: Vec<&FunctionRow> = self.functions.iter().filter(fits).collect();
-        let found = Some(rows.len());
-        rows.truncate(ROWS);
-        Rows {
-            total: self.functions.len(),
-            found,
-            rows,
-        }
+        Rows::matching(all.len(), all.iter().filter(fits))
     }
 
-    fn workers(&self, catalog: &Catalog, search: &str) -> Rows<WorkerRow<'_>> {
-        let search = search.trim().to_lowercase();
-        let function = |worker: &pb::Worker| function_name(catalog, &worker.version_id);
+    fn functions(&self, search: &Search) -> Rows<&FunctionRow> {
+        let fits = |row: &&FunctionRow| {
+            [&*row.name, &row.qualified_name, &row.tenant, row.state]
+                .iter()
+                .any(|name| search.matches(name))
+                || search.matches_id(row.id.0)
+        };
+        Rows::matching(self.functions.len(), self.functions.iter().filter(fits))
+    }
+
+    fn workers(&self, search: &Search) -> Rows<&pb::Worker> {
         let fits = |worker: &&pb::Worker| {
-            let known = [
+            let names = [
                 &worker.name,
                 &worker.host,
                 &worker.source_address,
-                &worker.id,
                 &worker.region,
                 &worker.state,
+                &worker.function,
+                &worker.qualified_function,
             ];
-            search.is_empty()
-                || known
-                    .iter()
-                    .any(|text| text.to_lowercase().contains(&search))
-                || worker
-                    .models
-                    .iter()
-                    .any(|model| model.to_lowercase().contains(&search))
-                || worker.version_id.starts_with(&search)
-                || worker.function_id == search
-                || function(worker).to_lowercase().contains(&search)
+            names
+                .into_iter()
+                .chain(&worker.models)
+                .any(|name| search.matches(name))
+                || has_id(
+                    search,
+                    [&worker.id, &worker.version_id, &worker.function_id],
+                )
         };
-        let found: Vec<&pb::Worker> = self.seen.workers.iter().filter(fits).collect();
-        let rows = found.iter().take(ROWS).map(|worker| WorkerRow {
-            worker,
-            function: function(worker),
-        });
-        Rows {
-            total: self.seen.workers.len(),
-            found: Some(found.len()),
-            rows: rows.collect(),
-        }
+        Rows::matching(
+            self.seen.workers.len(),
+            self.seen.workers.iter().filter(fits),
+        )
     }
+}
 
-    /// The sessions whose ids start with `search`, those of workers that match it by name, id or function, and those of users
-    /// that match it. Only the last scans all sessions, and only until the page is full.
-    fn sessions(
-        &self,
-        catalog: &Catalog,
-        directories: &[Arc<Directory>],
-        search: &str,
-    ) -> Rows<SessionRow> {
-        let search = search.trim().to_lowercase();
-        let names: BTreeMap<&str, &str> = self
-            .seen
-            .workers
-            .iter()
-            .map(|worker| (&*worker.id, &*worker.name))
-            .collect();
-        let fits = |worker: &&pb::Worker| {
-            worker.id.starts_with(&search)
-                || worker.function_id == search
-                || [&worker.name, &worker.qualified_function]
-                    .iter()
-                    .any(|name| name.to_lowercase().contains(&search))
-        };
-        let mut rows = Vec::new();
-        let mut seen = BTreeSet::new();
-        for directory in directories {
-            let row = |session: &Session| {
-                let view = crate::show_session(catalog, directory, session);
-                let tenant = catalog.tenant(session.tenant);
-                SessionRow {
-                    worker: names
-                        .get(&*view.worker_id)
-                        .copied()
-                        .unwrap_or_default()
-                        .into(),
-                    function: function_name(catalog, &view.version_id),
-                    tenant: tenant.map_or_else(String::new, |tenant| tenant.name.clone()),
-                    session: view,
-                }
-            };
-            let workers = self
-                .seen
-                .workers
-                .iter()
-                .filter(fits)
-                .filter_map(|worker| worker.id.parse::<WorkerId>().ok());
-            let of_workers = workers.flat_map(|worker| directory.sessions_of(worker));
-            let of_users = directory.sessions().filter(|session| {
-                let credential = directory.credential(session.id);
-                credential.is_some_and(|one| {
-                    crate::view::subject(catalog, one)
-                        .to_lowercase()
-                        .contains(&search)
-                })
-            });
-            let found = by_id(directory, &search).chain(of_workers).chain(of_users);
-            let room = ROWS - rows.len();
-            rows.extend(
-                found
-                    .filter(|session| seen.insert(session.id))
-                    .take(room)
-                    .map(row),
-            );
-        }
-        let total = directories.iter().map(|one| one.sessions_len()).sum();
-        Rows {
-            total,
-            found: None,
-            rows,
-        }
+pub(super) fn has_id<const N: usize>(search: &Search, ids: [&String; N]) -> bool {
+    ids.into_iter()
+        .filter_map(|id| Uuid::try_parse(id).ok())
+        .any(|id| search.matches_id(id))
+}
+
+/// The sessions that match by their id, name, user, worker or function. Only a search scans all of them.
+fn sessions(
+    catalog: &Catalog,
+    directories: &[Arc<Directory>],
+    search: &Search,
+) -> Rows<SessionRow> {
+    let fits = |(directory, session): &(&Arc<Directory>, &Session)| {
+        let credential = directory.credential(session.id);
+        let ids = [
+            Some(session.id.0),
+            Some(session.function.0),
+            session.binding().map(|one| one.worker.0),
+            credential.and_then(|one| Some(one.key?.0)),
+        ];
+        search.text.is_empty()
+            || ids.into_iter().flatten().any(|id| search.matches_id(id))
+            || credential.is_some_and(|one| search.matches(crate::view::subject(catalog, one)))
+    };
+    let all = directories.iter().flat_map(|directory| {
+        directory
+            .sessions()
+            .chain(directory.dormant_sessions())
+            .map(move |session| (directory, session))
+    });
+    let total = directories.iter().map(|one| one.sessions_len()).sum();
+    let found = Rows::matching(
+        total,
+        all.filter(fits).take(if search.text.is_empty() {
+            ROWS
+        } else {
+            usize::MAX
+        }),
+    );
+    let row = |(directory, session): (&Arc<Directory>, &Session)| SessionRow {
+        tenant: catalog
+            .tenant(session.tenant)
+            .map_or_else(String::new, |tenant| tenant.name.clone()),
+        session: crate::show_session(catalog, directory, session),
+    };
+    let total = total.max(found.found);
+    Rows {
+        total,
+        found: if search.text.is_empty() {
+            total
+        } else {
+            found.found
+        },
+        rows: found.rows.into_iter().map(row).collect(),
     }
 }
 
@@ -402,29 +367,6 @@ fn stale(seen: &ClusterView) -> String {
             "This node has no quorum in {names}, so the workers, slots and sessions below may be out of date."
         ),
     }
-}
-
-/// The sessions whose ids start with `search`, ignoring hyphens. An empty search matches all.
-fn by_id<'a>(directory: &'a Directory, search: &str) -> impl Iterator<Item = &'a Session> {
-    let digits: String = search.chars().filter(|c| *c != '-').collect();
-    let is_id = digits.len() <= 32 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let least = u128::from_str_radix(&format!("{digits:0<32}"), 16);
-    let least = least.ok().filter(|_| is_id);
-    let before = least.and_then(|least| least.checked_sub(1));
-    let after = directory.sessions_after(before.map(|id| RequestId(Uuid::from_u128(id))));
-    let begins = move |session: &&Session| {
-        let id = session.id.0.as_simple().to_string();
-        is_id && id.starts_with(&digits)
-    };
-    after.take_while(begins)
-}
-
-fn function_name(catalog: &Catalog, version: &str) -> String {
-    let version = version.parse().ok();
-    let version = version.and_then(|version: VersionId| catalog.version(version));
-    version
-        .map(|version| catalog.qualified_name(version.function))
-        .unwrap_or_default()
 }
 
 fn missing(admin: &crate::Context, catalog: &Catalog, seen: &ClusterView) -> Option<&'static str> {

@@ -13,8 +13,8 @@ const PERIOD = 3600000;
  */
 
 /**
- * The last response of one kind, the time of its arrival, and the error of a later request.
- * @typedef {{ data?: any, receivedAt?: number, error?: RequestError }} Source
+ * The last response of one kind, the time of its arrival, its search, and the error of a later request.
+ * @typedef {{ data?: any, receivedAt?: number, search?: string, error?: RequestError }} Source
  */
 
 /** @type {Record<string, Source>} */
@@ -34,6 +34,7 @@ const SECTIONS = {
   functions: { look: () => ({}), graphs: (graphs) => graphs },
   calls: { calls: (calls) => calls },
   sessions: { look: () => ({}) },
+  events: { lately: ({ events }) => events },
   regions: { look: () => ({}) },
   groups: { look: () => ({}) },
   nodes: { look: () => ({}) },
@@ -78,7 +79,7 @@ export async function request(path, query = {}) {
 export async function load(name, query = () => ({})) {
   const sent = query();
   const source = await request(name, sent).then(
-    (data) => ({ data, receivedAt: Date.now() }),
+    (data) => ({ data, receivedAt: Date.now(), search: sent.q }),
     (error) => ({ ...sources[name], error }),
   );
   const isCurrent = JSON.stringify(sent) === JSON.stringify(query());
@@ -95,8 +96,8 @@ const some = (names) => (names.length > 4 ? `${names.slice(0, 3).join(", ")} and
 /** @param {Coverage} coverage */
 function gaps({ unheard = [], since_unix_ms: since = {} }) {
   const recent = Object.keys(since).filter((node) => since[node] > sources.look.data?.unix_ms - PERIOD);
-  const latest = timeOfDay(Math.max(...recent.map((node) => since[node]))).slice(0, 5);
-  return [unheard.length && `without ${some(unheard)}`, recent.length && `${some(recent)} only since ${latest}`];
+  const minutes = Map.groupBy(recent, (node) => timeOfDay(since[node]).slice(0, 5));
+  return [unheard.length && `without ${some(unheard)}`, ...[...minutes].map(([minute, nodes]) => `${some(nodes)} only since ${minute}`)];
 }
 
 /** Whether a section lacks the data of some node. @param {Coverage} coverage */

@@ -1,7 +1,7 @@
 //! Words the finding about machines that have left without a drain (O-WRN-4).
 
 use super::Facts;
-use super::rows::machine_name;
+use crate::view::machine_name;
 use pontoon_findings::Kind;
 use pontoon_health::{Departure, ModelHashes};
 use pontoon_proto::admin as pb;

@@ -34,7 +34,6 @@ pub(crate) use rows::Rows;
 pub(crate) use state::State;
 
 use pontoon_proto::admin as pb;
-pub(crate) use rows::machine_name;
 use std::collections::BTreeSet;
 
 impl Facts {

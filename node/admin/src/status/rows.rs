@@ -140,7 +140,7 @@ impl CallFacts {
         finishing: Option<u64>,
     ) -> String {
         let host = directory.sidecar_host(worker.id).map(|host| &*host.name);
-        let machine = machine_name(&worker.name, host.unwrap_or_default());
+        let machine = crate::view::machine_name(&worker.name, host.unwrap_or_default());
         let problem = self.problems.get(&worker.id);
         match finishing {
             Some(_) if directory.attached(worker).next().is_none() => {
@@ -152,15 +152,6 @@ impl CallFacts {
             }
             None => machine.to_owned(),
         }
-    }
-}
-
-/// A worker's name, or its host if that name is only the default, which is the worker's address.
-pub(crate) fn machine_name<'a>(worker: &'a str, host: &'a str) -> &'a str {
-    if worker.contains(':') && !host.is_empty() {
-        host
-    } else {
-        worker
     }
 }
 

@@ -15,10 +15,12 @@ impl Context {
     pub(crate) fn status(&self) -> pb::StatusReply {
         let facts = self.call_facts();
         let functions = facts.catalog.functions().map(|function| function.id);
-        self.status_of(
+        let mut status = self.status_of(
             &facts.catalog,
             facts.rows(functions, &facts.function_statuses()),
-        )
+        );
+        status.services.truncate(SERVICES_MAX);
+        status
     }
 
     pub(crate) fn status_of(&self, catalog: &Catalog, rows: Rows<'_>) -> pb::StatusReply {
@@ -57,11 +59,7 @@ impl Context {
                 pontoon_net::clock::unix_seconds(),
             ),
             service_count: services.len() as u64,
-            services: services
-                .into_iter()
-                .take(SERVICES_MAX)
-                .map(|(_, one)| one)
-                .collect(),
+            services: services.into_iter().map(|(_, one)| one).collect(),
         }
     }
 

@@ -331,9 +331,8 @@ impl Dev {
             .all_know(&self.saved, workers, &earlier, || self.alive())
             .await?;
         admins.newest_format().await?;
-        let key = self.saved.client_key.clone().unwrap_or_default();
         for node in &self.nodes {
-            setup::serves_calls(node, &self.saved, &key).await?;
+            setup::serves_calls(node).await?;
         }
         admins.fault_tolerant().await?;
         folder.announce(socket)?;

@@ -6,7 +6,6 @@
 use super::Error;
 use super::plan::{self, Layout, Node};
 use super::saved::Saved;
-use crate::demo;
 use pontoon_net::http1;
 use pontoon_net::{clock, socket};
 use pontoon_proto::admin::admin_client::AdminClient;
@@ -417,36 +416,14 @@ impl Admins {
     }
 }
 
-/// Waits until a node's client port accepts the demo's credential and function.
-///
-/// It requests a session that cannot exist (a version 4 UUID is never a session id), so the call passes all earlier
-/// checks but opens nothing.
-pub(super) async fn serves_calls(node: &Node, saved: &Saved, key: &str) -> Result<(), Error> {
+/// Waits until a node's client port takes traffic. A health check is no call, so the console shows only those of the user.
+pub(super) async fn serves_calls(node: &Node) -> Result<(), Error> {
     let address = plan::local(node.listen.client).to_string();
-    let options = demo::call::CallSettings {
-        endpoint: address,
-        ca_file: None,
-        api_key: key.to_owned(),
-        function_id: saved.function.to_string(),
-        function_version_id: Some(saved.version.to_string()),
-        request_id: Some(
-            pontoon_proto::id::TenantId::from_random(pontoon_net::random::bytes()).to_string(),
-        ),
-        timeout: RESPONSE_TIMEOUT,
-    };
     wait_for(&format!("the client port of {}", node.name), async || {
-        let outcome = match demo::call::Caller::connect(&options).await {
-            Ok(caller) => caller.call(0).await,
-            Err(error) => Err(error),
-        };
-        Ok(match outcome {
-            Err(demo::call::Error::Status { status, .. }) if status.code() == Code::NotFound => {
-                Check::Done
-            }
-            Err(error) => Check::Missing(error.to_string()),
-            Ok(_) => Check::Missing(
-                "the node accepted a call for a session that does not exist".to_owned(),
-            ),
+        Ok(match get(&address, "/health").await {
+            Ok((200, _)) => Check::Done,
+            Ok((status, _)) => Check::Missing(format!("its health check returns {status}")),
+            Err(error) => Check::Missing(error),
         })
     })
     .await

@@ -169,20 +169,23 @@ impl Budgets {
         }
     }
 
-    /// Today's tokens by tenant and subject. If users share a subject, it has the highest of them.
-    pub fn tokens_by_subject(&self) -> BTreeMap<(TenantId, Arc<str>), u64> {
-        let all = Vec::from_iter(
-            self.state()
-                .table
-                .tokens_of_day(today())
-                .map(|(tenant, subject, tokens)| ((tenant, Arc::clone(subject)), tokens)),
+    /// Each limited user's subject, the tokens of today, and the part of their rate that is in use.
+    pub fn spending(&self) -> Vec<(TenantId, Owner, Arc<str>, [u64; 2])> {
+        let now = self.minutes();
+        let state = &mut *self.state();
+        let users = state.table.tokens_of_day(today()).map(
+            |(Account { tenant, owner, .. }, subject, tokens)| {
+                let calls = state
+                    .buckets
+                    .get_mut(&(tenant, owner))
+                    .map_or(0, |(bucket, rate)| {
+                        bucket.refill(*rate, now);
+                        rate.burst.saturating_sub(bucket.tokens())
+                    });
+                (tenant, owner, Arc::clone(subject), [tokens, calls])
+            },
         );
-        let mut highest = BTreeMap::new();
-        for (user, tokens) in all {
-            let known = highest.entry(user).or_default();
-            *known = tokens.max(*known);
-        }
-        highest
+        users.collect()
     }
 
     /// Responds to another node. One that has not finished reading this process's table gets the totals of all sources, which include those

@@ -108,12 +108,12 @@ impl Table {
     pub(super) fn tokens_of_day(
         &self,
         day: u32,
-    ) -> impl Iterator<Item = (TenantId, &Arc<str>, u64)> {
+    ) -> impl Iterator<Item = (Account, &Arc<str>, u64)> {
         let entries = self
             .entries
             .iter()
             .filter(move |(account, _)| account.day == day);
-        entries.map(|(account, entry)| (account.tenant, &entry.subject, entry.tokens()))
+        entries.map(|(account, entry)| (*account, &entry.subject, entry.tokens()))
     }
 
     /// The number of totals.

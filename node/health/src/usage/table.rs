@@ -177,7 +177,8 @@ impl Table {
         for row in rows {
             let group = Group {
                 tenant: id(&row.tenant, user || key),
-                key: id(&row.key, key),
+                // A key without a subject is a user of its own.
+                key: id(&row.key, key || user && row.subject.is_empty()),
                 function: id(&row.function, function),
                 model: (model && !row.model.is_empty()).then(|| row.model.as_str().into()),
             };

@@ -8,6 +8,8 @@ pub(crate) use carried::Phase;
 use carried::Carried;
 use parking_lot::Mutex;
 use pontoon_auth::{Access, Caller};
+use pontoon_health::{Finished, Outcome};
+use pontoon_net::clock;
 use pontoon_net::memory::{Account, Ledger};
 use pontoon_proto::id::{FunctionId, KeyId, RequestId, TenantId, VersionId, WorkerId};
 use pontoon_proto::peer::{CallInFlight, EndCallsReply, EndCallsRequest};
@@ -21,6 +23,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::task::{Poll, Waker};
+use tokio::time::Instant;
 
 /// The number of locks, so that cores rarely wait for each other.
 const SHARDS: usize = 32;
@@ -41,6 +44,7 @@ pub struct InFlight {
 #[derive(Debug, Default)]
 struct Entry {
     connection: u64,
+    began: Option<Instant>,
     /// Set once the call is authenticated.
     caller: Option<Caller>,
     access: Access,
@@ -114,6 +118,7 @@ impl InFlight {
         let shard = self.shard_of(connection);
         let key = shard.lock().insert(Entry {
             connection,
+            began: Some(clock::now()),
             account: account.cloned(),
             ..Entry::default()
         });
@@ -228,6 +233,35 @@ impl InFlight {
         first
     }
 
+    /// The calls that have been in flight for at least a second, as far as they are known by now (O-CAL-1).
+    pub fn open_calls(&self) -> Vec<Finished> {
+        let describe = |entry: &Entry| {
+            let caller = entry.caller.as_ref()?;
+            let duration = Some(entry.began?.elapsed()).filter(|age| age.as_secs() > 0)?;
+            Some(Finished {
+                id: entry.id,
+                session: entry.id,
+                tenant: Some(caller.tenant),
+                user_name: caller.user(),
+                asked_function: entry.access.function,
+                worker: entry.worker(),
+                reason: if entry.worker().is_some() {
+                    "in flight"
+                } else {
+                    "waiting for a worker"
+                }
+                .into(),
+                duration,
+                ..Finished::new(Outcome::Succeeded)
+            })
+        };
+        let mut calls = Vec::new();
+        for shard in &self.shards {
+            calls.extend(shard.lock().iter().filter_map(|(_, entry)| describe(entry)));
+        }
+        calls
+    }
+
     /// The users who have calls in flight, as far as a drain reports them.
     pub fn users(&self) -> Vec<String> {
         self.of_connections(|_| true).1
@@ -308,6 +342,11 @@ impl Registration<'_> {
     /// Records that only `--manage` allows the call's route.
     pub(crate) fn set_needs_manage(&self) {
         self.shard.lock()[self.key].access.needs_manage = true;
+    }
+
+    /// Records that the call began this long ago, in an earlier process.
+    pub(crate) fn set_age(&self, age: std::time::Duration) {
+        self.shard.lock()[self.key].began = clock::now().checked_sub(age);
     }
 
     pub(super) fn set_passed_on(&self) {

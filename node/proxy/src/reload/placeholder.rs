@@ -117,6 +117,7 @@ fn placeholder(
     Some(async move {
         let registration = cx.in_flight.register(call.connection, None);
         registration.set_claim(Claim::Placeholder(worker));
+        registration.set_age(std::time::Duration::from_millis(call.age_ms));
         registration.set_caller(&caller, Some(user.function));
         if call.needs_manage {
             registration.set_needs_manage();

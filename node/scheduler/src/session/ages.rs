@@ -16,6 +16,8 @@ struct Age {
     earlier: Duration,
     /// `None` while the session is preemptible or dormant, because it then keeps no slot from others.
     in_use: Option<Instant>,
+    /// Its opening has been recorded, or has happened before this node saw it.
+    is_announced: bool,
 }
 
 impl Age {
@@ -25,6 +27,7 @@ impl Age {
             since: now,
             earlier: Duration::ZERO,
             in_use: Some(now),
+            is_announced: false,
         }
     }
 
@@ -50,7 +53,11 @@ impl Ages {
     /// Catches up after effects were missed.
     pub(super) fn resync(&mut self, state: &Directory) {
         let age = |(session, is_free): (&Session, bool)| {
-            let mut age = self.0.remove(&session.id).unwrap_or_else(Age::new);
+            let unseen = || Age {
+                is_announced: session.binding().is_some(),
+                ..Age::new()
+            };
+            let mut age = self.0.remove(&session.id).unwrap_or_else(unseen);
             age.set_preemptible(is_free);
             (session.id, age)
         };
@@ -67,6 +74,13 @@ impl Ages {
             .iter_mut()
             .map(|(id, age)| (*id, age.take()))
             .filter(|(_, time)| !time.is_zero())
+    }
+
+    /// Returns true only once for each session.
+    pub(super) fn announce(&mut self, id: RequestId) -> bool {
+        self.0
+            .get_mut(&id)
+            .is_some_and(|age| !std::mem::replace(&mut age.is_announced, true))
     }
 
     /// Corrects the duration of a session that has ended, and returns the rest of its slot time.

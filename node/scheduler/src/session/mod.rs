@@ -78,6 +78,8 @@ struct Inner {
     used_up: LastSeen<(RegionId, VersionId)>,
     /// When a call of each session last waited for its unreachable worker.
     outages: LastSeen<RequestId>,
+    /// The failed opens that were recorded, by a hash of their user, fault and name.
+    failures: LastSeen<u64>,
     /// Lets one of the opens that wait in a directory propose a new ranking, or pass that of another node.
     rankings: RepeatFilter<(RegionId, VersionId)>,
     /// Lets one of them leave the queue for a trial.
@@ -115,6 +117,7 @@ impl Sessions {
             turnover: open::Turnover::default(),
             used_up: LastSeen::default(),
             outages: LastSeen::default(),
+            failures: LastSeen::default(),
             rankings: RepeatFilter::every(Duration::from_millis(100)),
             trials: RepeatFilter::every(Duration::from_secs(5)),
             wait_log: RepeatFilter::every(WAIT_LOG_INTERVAL),

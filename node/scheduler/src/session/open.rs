@@ -165,7 +165,8 @@ impl Sessions {
         loop {
             let found = self
                 .find_or_open(request, absorbed, speculative.take())
-                .await?;
+                .await
+                .inspect_err(|fault| self.record_failure(request, *fault))?;
             let Found::Shared(id) = found else {
                 return Ok(found);
             };

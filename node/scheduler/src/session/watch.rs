@@ -1,5 +1,5 @@
 //! Applies the directories' *effects* (the events of committed commands) to this node's sessions, and reconciles local state
-//! with the replicas. It also logs and records ended sessions, notes when a version has no free slot, and starts the watchers of
+//! with the replicas. It also has their events recorded, notes when a version has no free slot, and starts the watchers of
 //! session limits.
 //!
 //! Effects are only hints, which wake a queued open or close an ended session's tunnels immediately. Correctness rests on
@@ -17,8 +17,8 @@ use pontoon_proto::id::{RegionId, RequestId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::Account;
-use pontoon_raft::directory::command::{Binding, Effect, EndReason};
-use pontoon_tunnel::{SessionEnd as End, timeouts};
+use pontoon_raft::directory::command::{Effect, EndReason};
+use pontoon_tunnel::timeouts;
 
 use pontoon_raft::group::Group;
 use pontoon_raft::wakes;
@@ -167,7 +167,9 @@ impl Sessions {
                 },
                 effect = effects.recv() => match effect {
                     Ok(mut effect) => {
+                        let was_announced = !matches!(effect, Effect::Ended { id, .. } if ages.announce(id));
                         let slot_time = ages.apply(&mut effect);
+                        self.record(&group, &effect, &mut ages, was_announced);
                         self.act(&group, region, effect, slot_time);
                     }
                     Err(RecvError::Lagged(_)) => {
@@ -244,9 +246,8 @@ impl Sessions {
                 id,
                 reason,
                 binding,
-                lasted_ms,
-                name,
                 account,
+                ..
             } => {
                 if let Some(account) = account
                     .as_ref()
@@ -254,58 +255,15 @@ impl Sessions {
                 {
                     self.0.turnover.count((region, account.version));
                 }
-                // Only the leader logs and counts it, so that each session has one line.
-                if let Some(Binding { worker, .. }) = binding
-                    && group.leads()
-                {
-                    let catalog = self.0.cluster.catalog().state();
-                    let account = account.as_deref();
-                    let key = account.and_then(|account| account.credential.key);
-                    let subject = account.and_then(|account| subject(&catalog, account));
-                    if let Some(account) = account {
-                        self.add_slot_time(&catalog, account, slot_time);
-                    }
-                    tracing::info!(
-                        session = %id,
-                        reason = %reason.label(),
-                        lasted_ms,
-                        %worker,
-                        tenant = account.map(|account| display(account.tenant)),
-                        function = account.map(|account| display(account.function)),
-                        version = account.map(|account| display(account.version)),
-                        subject,
-                        key = key.map(display),
-                        "a session has ended"
-                    );
+                if let Some(account) = account.filter(|_| binding.is_some() && group.leads()) {
+                    self.add_slot_time(&self.0.cluster.catalog().state(), &account, slot_time);
                 }
-                let lasted = Duration::from_millis(lasted_ms);
-                self.note_end(
-                    group,
-                    End {
-                        id,
-                        reason,
-                        binding,
-                        worker: None,
-                        lasted,
-                        name,
-                        account,
-                    },
-                );
                 self.0.waiters.wake(id);
                 self.close_ended(id, Some(reason));
             }
-            Effect::Transferred {
-                id, outcome, state, ..
-            } => {
-                if group.leads() {
-                    let [key, serial] = state.texts();
-                    tracing::info!(session = %id, outcome = outcome.label(), key, serial, "a session's restore or save has a result");
-                }
-                if group.status().votes {
-                    self.port().history.transfer(id, outcome, state);
-                }
-            }
-            Effect::WorkerLost { .. }
+            Effect::Transferred { .. }
+            | Effect::TakenOver { .. }
+            | Effect::WorkerLost { .. }
             | Effect::WorkerEvicted { .. }
             | Effect::BootOver { .. }
             | Effect::Preemptible { .. } => {}
@@ -327,6 +285,7 @@ impl Sessions {
         self.0.local_queues.wake_all();
         self.0.used_up.forget_before(RECONCILE);
         self.0.outages.forget_before(RECONCILE);
+        self.0.failures.forget_before(RECONCILE);
         self.0.turnover.forget_unwatched();
         self.0.endings.forget_unwatched();
 

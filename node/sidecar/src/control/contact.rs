@@ -21,6 +21,7 @@ pub(crate) struct Contact {
     /// The first and the last message of any node since the last gap.
     first_message: Duration,
     last_message: Duration,
+    last_ping: Option<Duration>,
     /// A node has reported that a successor of this sidecar could take over.
     pub(crate) restartable: bool,
     /// The number of sessions with a client connection, if the last ping had it.
@@ -46,6 +47,7 @@ impl Default for Contact {
             grace: GRACE_DEFAULT,
             first_message: Duration::ZERO,
             last_message: Duration::ZERO,
+            last_ping: None,
             restartable: false,
             connected_sessions: None,
             only_worker: None,
@@ -55,6 +57,13 @@ impl Default for Contact {
 }
 
 impl Contact {
+    /// Records a ping of any node. Returns the pause that it ends, if there was one (O-WHY-2).
+    pub(crate) fn record_ping(&mut self, now: Duration) -> Option<Duration> {
+        // Each node pings once a second.
+        const PAUSE_MIN: Duration = Duration::from_millis(2_500);
+        Some(now.saturating_sub(self.last_ping.replace(now)?)).filter(|gap| *gap >= PAUSE_MIN)
+    }
+
     /// Allocates a number for a new stream. Also returns the other streams, which it must not replace.
     pub(crate) fn open(&mut self) -> (u64, Vec<u64>) {
         let live = self.streams.iter().filter(|(_, stream)| !stream.is_suspect);

@@ -512,6 +512,13 @@ impl<K: StreamEvents> Stream<'_, K> {
                 if ping.no_quorum {
                     self.events.lacks_quorum();
                 }
+                let pause = self
+                    .incarnation
+                    .contact()
+                    .record_ping(self.incarnation.age());
+                if let Some(pause) = pause {
+                    self.send(Message::PausedMs(pause.as_millis() as u64));
+                }
                 self.incarnation.join_catalog(&ping.incarnation);
                 self.incarnation.contact().set_grace_ms(ping.grace_ms);
                 self.incarnation.contact().connected_sessions = ping.connected_sessions;

@@ -30,6 +30,8 @@ pub(crate) struct Saves {
     pub(crate) id: u64,
     pub(crate) settings: Arc<Settings>,
     pub(crate) current_directory: CurrentDirectory,
+    /// Cancelled when the sidecar is asked to stop.
+    pub(crate) is_stopping: CancellationToken,
     /// Cancelled when the sidecar's stop has used up `--drain-timeout`.
     pub(crate) out_of_time: CancellationToken,
     pub(crate) table: watch::Sender<Table>,
@@ -156,6 +158,7 @@ impl Saves {
             id,
             settings,
             current_directory: CurrentDirectory::default(),
+            is_stopping: CancellationToken::new(),
             out_of_time: CancellationToken::new(),
             table: watch::Sender::default(),
         })

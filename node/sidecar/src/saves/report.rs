@@ -147,6 +147,7 @@ impl Saves {
             let sessions = steps.chain(&unsaved).cloned().collect();
             if !send(pb::Saves {
                 sessions,
+                is_stopping: self.is_stopping.is_cancelled(),
                 troubles: troubles.clone(),
             }) {
                 return false;

@@ -49,7 +49,7 @@ fn o_con_1_page_and_assets_are_served() {
             .split('"')
             .filter(|part| part.starts_with("/console/"))
             .collect();
-        assert_eq!(assets.len(), 6, "{assets:?}");
+        assert_eq!(assets.len(), 7, "{assets:?}");
         for asset in assets {
             assert_eq!(console.request("GET", asset).await.status(), 200, "{asset}");
         }
@@ -63,9 +63,7 @@ fn o_con_1_overview_filters_workers() {
         let (function, _) = deploy(&cluster).await;
         Sidecar::attach(&cluster, &function, "w2", "us-west", &[]).await;
         let console = Console::as_viewer(&sim, cluster.node("us-east-1")).await;
-        let response = console
-            .request("GET", "/console/look?workers=us-east")
-            .await;
+        let response = console.request("GET", "/console/look?q=us-east").await;
         let overview: Value = serde_json::from_str(body(&response)).expect("JSON");
         assert_eq!(overview["nodes"]["total"], 3, "{overview}");
         assert_eq!(overview["workers"]["total"], 2, "{overview}");
@@ -75,10 +73,7 @@ fn o_con_1_overview_filters_workers() {
         let _session = open_session(&sim, &node, &function.headers(&[])).await;
         let subject = node.admin(&["session", "list"]).await[0]["subject"].clone();
         // The subject is also the function's name.
-        let path = format!(
-            "/console/look?sessions={}",
-            subject.as_str().expect("a subject")
-        );
+        let path = format!("/console/look?q={}", subject.as_str().expect("a subject"));
         let found: Value =
             serde_json::from_str(body(&console.request("GET", &path).await)).expect("JSON");
         assert_eq!(rows(&found["sessions"]["rows"]).len(), 1, "{found}");

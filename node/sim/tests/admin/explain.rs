@@ -21,7 +21,8 @@ fn events(explained: &Value) -> Vec<(&str, &str)> {
 
 #[test]
 fn o_why_1_explain_shows_the_history_of_a_session() {
-    const HISTORY: [(&str, &str); 6] = [
+    const HISTORY: [(&str, &str); 7] = [
+        ("opened", ""),
         ("entered", "us-east-1"),
         ("left", "us-east-1"),
         ("entered", "us-west-1"),
@@ -38,9 +39,9 @@ fn o_why_1_explain_shows_the_history_of_a_session() {
         let id = client.sum(&east, &function, &[]).await.session();
         let held = explain(&sim, &east, &id).await;
         assert_eq!(held["state"], "held");
-        assert_eq!(events(&held), HISTORY[..2]);
+        assert_eq!(events(&held), HISTORY[..3]);
         assert_eq!(
-            held["happenings"][0]["client"],
+            held["happenings"][1]["client"],
             sim.process().machine().ip().to_string()
         );
         for field in ["region", "worker", "worker_id", "function", "tenant"] {
@@ -52,7 +53,7 @@ fn o_why_1_explain_shows_the_history_of_a_session() {
         assert_eq!(client.sum(&west, &function, &resume).await.sum(), 2);
         let held = explain(&sim, &east, &id).await;
         assert_eq!(held["state"], "held");
-        assert_eq!(events(&held), HISTORY[..4]);
+        assert_eq!(events(&held), HISTORY[..5]);
 
         east.admin(&["session", "end", &id]).await;
         sim.advance(millis(500)).await;
@@ -76,7 +77,7 @@ fn o_why_1_explain_shows_the_history_of_a_session() {
         east.kill();
         let partial = explain(&sim, &west, &id).await;
         assert_eq!(partial["unheard"], json!(["us-east-1"]));
-        assert_eq!(events(&partial), HISTORY[2..]);
+        assert_eq!(events(&partial), [&HISTORY[..1], &HISTORY[3..]].concat());
         assert_eq!(partial["reason"], "operator");
     });
 }
@@ -95,7 +96,7 @@ fn o_why_1_explain_reports_a_lost_worker() {
             .await;
         let lost = async || {
             let explained = explain(&sim, &node, &id).await;
-            if text(&explained["summary"]).contains("its worker was lost") {
+            if text(&explained["summary"]).contains("unreachable for longer than --grace") {
                 Ok(())
             } else {
                 Err(explained)

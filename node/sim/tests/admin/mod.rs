@@ -15,6 +15,7 @@ mod bootstrap;
 mod catalog;
 mod console;
 mod data_directory;
+mod events;
 mod explain;
 mod health;
 mod join_token;

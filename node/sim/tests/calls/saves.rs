@@ -88,7 +88,7 @@ fn c_sav_1_no_version_sidecar_or_open_can_bypass_the_state() {
         let other = fixture.create("other", &["--slots", "1"]).await;
         for (function, change) in [
             (&other, "--saved"),
-            (function, "--private"),
+            (function, "--shared"),
             (function, "--session-key=subject"),
         ] {
             let create = [
@@ -453,7 +453,8 @@ fn c_sav_3_users_of_a_drained_region_get_their_turns() {
             let name = number.to_string();
             let mut visits = 0;
             while sim.elapsed() < end {
-                let call = fixture.post(number % 3, &user.headers(&[(NAME, &name)]));
+                let headers = user.headers(&[(NAME, &name)]);
+                let call = fixture.post(number % 3, &headers);
                 visits += u32::from(
                     tokio::time::timeout(end - sim.elapsed(), call)
                         .await

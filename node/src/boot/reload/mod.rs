@@ -7,6 +7,7 @@
 mod launch;
 pub(super) mod parent;
 mod predecessor;
+pub(super) mod records;
 mod release;
 mod request;
 mod retirement;

@@ -78,6 +78,7 @@ pub(in crate::boot) async fn release(
 
     // First, so that the ends of the control streams are not committed.
     parts.cluster.stop().await;
+    super::records::add(&parts, &mut snapshot);
     stop.cancel();
     // An old address would get the connections of a wider new one. Only clients can't just dial again.
     let unused = &handover.successor.checked.unused;

@@ -518,6 +518,7 @@ impl<'a> Control<'a> {
                     self.report_health();
                 }
             }
+            Message::PausedMs(lasted_ms) => self.record_pause(lasted_ms),
             Message::Saves(saves) => self.report_saves(saves),
             Message::Draining(drain) => self.drain(drain),
             Message::Undraining(_) => {
@@ -529,7 +530,19 @@ impl<'a> Control<'a> {
                 tracing::info!(%worker, cause, "a sidecar reports that its worker is dead");
                 // A drain may have ended its last session, and must reach its successor.
                 self.send_ping();
-                let command = Command::WorkerDead { worker };
+                self.was_stopped = pontoon_proto::sentences::is_stop(&dead);
+                let mut command = Command::WorkerDead { worker };
+                if self.was_stopped {
+                    // The directory takes the cause of its sessions' ends from this reason.
+                    command = Command::All(vec![
+                        Command::DrainWorker {
+                            worker,
+                            reason: DrainReason::Restart,
+                            on: true,
+                        },
+                        command,
+                    ]);
+                }
                 if self.hello.grant.stateless {
                     self.propose(command, Duration::ZERO);
                 } else {
@@ -537,7 +550,6 @@ impl<'a> Control<'a> {
                     propose::until_applied(&self.port.directories, self.hello.region, command);
                 }
                 self.death = cause;
-                self.was_stopped = pontoon_proto::sentences::is_stop(&dead);
                 return Some(StreamEnd::WorkerDead);
             }
             Message::Holding(holding) => {

@@ -139,10 +139,15 @@ impl TunnelState {
         )
     }
 
-    /// Whether it was aborted because an operator has ended its session.
+    /// Whether it was aborted because an operator, or the operator's `--max-age`, has ended its session.
     pub fn was_ended_by_operator(&self) -> bool {
         let reason = self.closing.get().map(|close| close.reason);
-        reason == Some(CloseReason::SessionEnded(Some(EndReason::Operator)))
+        matches!(
+            reason,
+            Some(CloseReason::SessionEnded(Some(
+                EndReason::Operator | EndReason::Discarded | EndReason::MaxAge
+            )))
+        )
     }
 
     /// Whether this node has aborted it.

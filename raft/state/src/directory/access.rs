@@ -104,6 +104,6 @@ impl Step<'_> {
 
     pub(super) fn evict(&mut self, worker: WorkerId) -> Reply {
         self.effects.push(Effect::WorkerEvicted { worker });
-        self.dead(worker)
+        self.with_loss(super::command::EndCause::Evicted, |step| step.dead(worker))
     }
 }

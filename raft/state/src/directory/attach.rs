@@ -93,6 +93,9 @@ impl Step<'_> {
                 worker.spare_after_ms = attach.spare_after_ms;
             }
         });
+        if is_reachable {
+            self.announce_takeover(id, arrival);
+        }
         if terms.is_some_and(|terms| terms.recycling == Recycling::On) {
             self.admit_recycled(id, is_new);
         }

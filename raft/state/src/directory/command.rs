@@ -4,6 +4,7 @@
 //! idempotent, so that a retry after an unknown outcome is safe: `Open` by its request id, `Enter` and `Leave` by (node, boot
 //! epoch, sequence number), the rest inherently.
 
+pub use super::end_reason::EndCause;
 pub use super::end_reason::{EndReason, EndTexts};
 
 use super::save_reports::{SaveReport, Serial, StateId, Transfer};
@@ -340,6 +341,8 @@ record! {
         serial: Option<Serial> => Serial(WHOLE_RECORDS_FORMAT),
         /// Its version's `--max-age`, in milliseconds.
         max_age_ms: u64 => MaxAgeMs(WHOLE_RECORDS_FORMAT),
+        /// The proposer's time, in seconds since 1970.
+        opened_unix: u64 => OpenedUnix(WHOLE_RECORDS_FORMAT),
     }
 }
 
@@ -443,6 +446,17 @@ pub struct Credential {
     pub key: Option<KeyId>,
     /// The subject of a token. The catalog has that of a key.
     pub subject: Option<Arc<str>>,
+}
+
+/// A worker, as operators know it after the directory has forgotten it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkerNames {
+    /// Its id.
+    pub id: WorkerId,
+    /// Its name.
+    pub name: Arc<str>,
+    /// Its machine.
+    pub host: Option<Arc<SidecarHost>>,
 }
 
 /// The account that an ended session is billed to.
@@ -613,6 +627,10 @@ pub enum Effect {
         name: Option<Arc<Name>>,
         /// Known for sessions that were opened in format 7 or later.
         account: Option<Arc<Account>>,
+        /// Its worker, if it had one.
+        worker: Option<WorkerNames>,
+        /// The cause behind `reason`, if that is known.
+        cause: Option<EndCause>,
     },
     /// The restore or the save of a session has a result.
     Transferred {
@@ -623,11 +641,18 @@ pub enum Effect {
         /// The state that it concerns.
         state: Arc<StateId>,
         /// The session's worker.
-        worker: WorkerId,
+        worker: WorkerNames,
         /// Its name, if that is still known.
         name: Option<Arc<Name>>,
         /// Its user, if that is still known.
         account: Option<Arc<Account>>,
+    },
+    /// A restarted sidecar has taken over a worker.
+    TakenOver {
+        /// The worker.
+        worker: WorkerNames,
+        /// The time since its last message, in milliseconds.
+        paused_ms: u64,
     },
     /// A session has become preemptible or dormant, or is in use again.
     Preemptible {

@@ -188,6 +188,20 @@ impl Directory {
 }
 
 impl Step<'_> {
+    /// Reports an attach that is a takeover.
+    pub(super) fn announce_takeover(&mut self, id: WorkerId, arrival: Arrival) {
+        if let Some((outage, worker)) = arrival
+            .outage
+            .filter(|_| arrival.is_takeover)
+            .zip(self.state.worker(id))
+        {
+            self.effects.push(super::command::Effect::TakenOver {
+                worker: worker.names(),
+                paused_ms: self.now().since(outage.from).as_millis() as u64,
+            });
+        }
+    }
+
     pub(super) fn update_contact(
         &mut self,
         id: WorkerId,

@@ -140,6 +140,59 @@ impl EndReason {
     }
 }
 
+/// The cause behind the end of a session. It is only reported, and not stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EndCause {
+    /// Its sidecar has reported the death of the worker.
+    WorkerDied,
+    /// Its sidecar was asked to stop.
+    SidecarStopped,
+    /// Another sidecar has reported it, because its own has crashed.
+    SidecarCrashed,
+    /// Its worker's grace period has expired.
+    Unreachable,
+    /// An operator has evicted its worker.
+    Evicted,
+    /// An operator has drained its worker.
+    Drained,
+}
+
+impl EndCause {
+    /// All causes.
+    pub const ALL: [Self; 6] = [
+        Self::WorkerDied,
+        Self::SidecarStopped,
+        Self::SidecarCrashed,
+        Self::Unreachable,
+        Self::Evicted,
+        Self::Drained,
+    ];
+
+    /// Its label, and a description that replaces that of the reason.
+    pub fn texts(self) -> (&'static str, &'static str) {
+        match self {
+            Self::WorkerDied => ("worker_died", "its worker died, or was restarted"),
+            Self::SidecarStopped => (
+                "sidecar_stopped",
+                "its sidecar was stopped, as for an upgrade or a shutdown",
+            ),
+            Self::SidecarCrashed => (
+                "sidecar_crashed",
+                "its sidecar crashed, or its machine restarted",
+            ),
+            Self::Unreachable => (
+                "unreachable",
+                "its sidecar was unreachable for longer than --grace",
+            ),
+            Self::Evicted => ("evicted", "an operator evicted its worker"),
+            Self::Drained => (
+                "drained",
+                "an operator drained its worker while it had no client",
+            ),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -187,10 +187,12 @@ impl Step<'_> {
         let name = self.state.name_of(id).cloned();
         let account = self
             .state
-            .session(id)
+            .sessions
+            .get(&id)
             .and_then(|session| self.state.account(session));
         if let Some(session) = self.state.drop_session(id) {
             let binding = session.binding();
+            let worker = binding.and_then(|binding| self.state.workers.get(&binding.worker));
             self.effects.push(Effect::Ended {
                 id,
                 reason,
@@ -198,6 +200,8 @@ impl Step<'_> {
                 lasted_ms: self.now().0.saturating_sub(session.opened.0),
                 name,
                 account: account.map(Arc::new),
+                worker: worker.map(|worker| worker.names()),
+                cause: worker.and_then(|worker| self.end_cause(worker, reason)),
             });
             self.write_tombstone(id, reason, binding);
             if let Some(binding) = binding {

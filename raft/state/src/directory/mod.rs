@@ -11,6 +11,7 @@
 mod access;
 mod attach;
 pub mod attached;
+mod causes;
 mod check;
 mod claims;
 pub mod command;
@@ -138,6 +139,8 @@ struct Step<'a> {
     packs: bool,
     /// Whether the open that is being placed may preempt no named session.
     keeps_named: bool,
+    /// The cause that this command gives for the loss of a worker.
+    loss: Option<command::EndCause>,
     effects: &'a mut Vec<Effect>,
 }
 
@@ -212,7 +215,9 @@ impl Step<'_> {
                 resumed_tunnels,
             } => self.update_contact(worker, grace_ms, round_trip_us, resumed_tunnels),
             Command::DrainWorker { worker, reason, on } => self.drain(worker, reason, on),
-            Command::WorkerDead { worker } => self.dead(worker),
+            Command::WorkerDead { worker } => {
+                self.with_loss(command::EndCause::WorkerDied, |step| step.dead(worker))
+            }
             Command::LinkUp { worker } => self.link_up(worker),
             Command::CancelOpen { id } => self.cancel(id),
             Command::Enter {
@@ -310,6 +315,7 @@ impl Machine for Directory {
             touches,
             packs: false,
             keeps_named: false,
+            loss: None,
             effects,
         };
         let reply = step.run(command);

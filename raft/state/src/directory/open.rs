@@ -38,6 +38,7 @@ impl Step<'_> {
             keeps_named,
             serial,
             max_age_ms,
+            opened_unix,
         } = ranked;
         let OpenOptions {
             pack,
@@ -65,6 +66,7 @@ impl Step<'_> {
         let mut opening = self.opening(open, user);
         opening.session.serial = serial.map_or(0, |source| self.serial(source));
         opening.session.max_age_ms = max_age_ms;
+        opening.session.opened_unix = opened_unix;
         let reply = self.open(
             opening,
             &Targets {

@@ -38,9 +38,9 @@ pub(super) fn unwrap(mut command: Command) -> Option<(Open, OpenOptions)> {
 }
 
 impl RankedOpen {
-    /// The smallest command for this open. `is_flat` is true from format 14 on.
+    /// The command for this open. `is_flat` is true from format 14 on.
     pub fn into_command(self, is_flat: bool) -> Command {
-        if self.ranking == Ranking::default() && self.fields_since(0).is_empty() {
+        if self.ranking == Ranking::default() && !self.keeps_named && !is_flat {
             Command::OpenWith(Box::new((self.open, self.options)))
         } else if is_flat {
             Command::OpenWhole(Box::new(Whole(self)))

@@ -105,6 +105,8 @@ pub struct SaveReport {
     pub saver: u64,
     /// Its version's grace period, in milliseconds.
     pub grace_ms: u64,
+    /// The sidecar was asked to stop.
+    pub is_stopping: bool,
     /// The steps of its sessions, oldest first.
     pub sessions: Vec<(RequestId, StateId, Progress)>,
     /// All its troubles.

@@ -12,12 +12,12 @@
 //! While a save is awaited, its session keeps a [claim](super::claims) on the name. Each report of its sidecar renews that lease, so
 //! it depends on no worker id: a sidecar with `--recycle` gets a new one before it has saved, and so does one that has restarted.
 
-use super::command::{Account, Effect, EndReason, Name, Reply};
+use super::command::{Account, Effect, EndCause, EndReason, Name, Reply, WorkerNames};
 use super::due::Due;
 use super::names::Scoped;
 pub use super::save_reports::{Progress, SaveReport, Serial, StateId, Transfer, Trouble};
 use super::session::TOMBSTONE;
-use super::{Directory, Session, Step};
+use super::{Directory, Session, Step, Worker};
 use crate::machine::Clock;
 use imbl::OrdMap;
 use pontoon_proto::id::{FunctionId, RequestId, WorkerId};
@@ -54,7 +54,7 @@ pub struct Save {
     /// The session's function.
     pub function: FunctionId,
     /// The worker that had the session, or else the one whose sidecar has reported it.
-    pub worker: WorkerId,
+    worker: WorkerNames,
     /// The latest worker of that sidecar that has reported it.
     reporter: WorkerId,
     /// The sidecar that must report on it.
@@ -180,7 +180,7 @@ impl Step<'_> {
         let is_dormant = worker.is_dormant();
         let save = Save {
             function: session.function,
-            worker: worker.id,
+            worker: worker.names(),
             reporter: worker.id,
             saver: worker.saver.unwrap_or_default(),
             state,
@@ -226,7 +226,7 @@ impl Step<'_> {
             self.announce_transfer(
                 id,
                 outcome,
-                (save.state, save.worker),
+                (save.state, save.worker.clone()),
                 name,
                 save.account.clone(),
             );
@@ -251,7 +251,7 @@ impl Step<'_> {
         &mut self,
         id: RequestId,
         outcome: Transfer,
-        (state, worker): (StateId, WorkerId),
+        (state, worker): (StateId, WorkerNames),
         name: Option<Arc<Name>>,
         account: Option<Arc<Account>>,
     ) {
@@ -272,7 +272,7 @@ impl Step<'_> {
         };
         if save.phase != Phase::Awaited {
             self.state.set_save(id, None);
-        } else if [save.worker, save.reporter]
+        } else if [save.worker.id, save.reporter]
             .iter()
             .any(|id| self.state.worker(*id).is_some())
         {
@@ -307,7 +307,7 @@ impl Step<'_> {
                 if session.function != report.function || session.serial == 0 {
                     continue;
                 }
-                self.report_on_session(&session, progress);
+                self.report_on_session(&report, &session, progress);
             }
             if progress != Progress::Restored && id.region() == Some(self.state.region) {
                 self.report_on_save(&report, id, state, progress);
@@ -332,13 +332,14 @@ impl Step<'_> {
     }
 
     /// Every step but the restore means that the sidecar has ended the session.
-    fn report_on_session(&mut self, session: &Session, progress: Progress) {
+    fn report_on_session(&mut self, report: &SaveReport, session: &Session, progress: Progress) {
         let id = session.id;
+        let worker = session
+            .binding()
+            .and_then(|binding| self.state.workers.get(&binding.worker));
         let reason = match progress {
             Progress::Restored => {
-                let place = session
-                    .state_id()
-                    .zip(session.binding().map(|binding| binding.worker));
+                let place = session.state_id().zip(worker.map(|worker| worker.names()));
                 if let Some(place) = place.filter(|_| !session.is_restored) {
                     let name = self.state.name_of(id).cloned();
                     let account = self.state.account(session).map(Arc::new);
@@ -354,7 +355,13 @@ impl Step<'_> {
             Progress::Unneeded => EndReason::Cancelled,
             Progress::Unsaved | Progress::Saved | Progress::Lost => EndReason::WorkerLost,
         };
-        self.finish(id, reason);
+        let cause = match worker {
+            _ if report.is_stopping => EndCause::SidecarStopped,
+            Some(worker) if worker.saver != Some(report.saver) => EndCause::SidecarCrashed,
+            Some(worker) if worker.is_dormant() => EndCause::Unreachable,
+            _ => EndCause::WorkerDied,
+        };
+        self.with_loss(cause, |step| step.finish(id, reason));
         self.serve(session.version);
     }
 
@@ -377,7 +384,14 @@ impl Step<'_> {
             // The sidecar has been away for a long time, or the directory was recovered.
             None if progress == Progress::Unsaved => Save {
                 function: report.function,
-                worker: report.worker,
+                worker: self.state.worker(report.worker).map_or_else(
+                    || WorkerNames {
+                        id: report.worker,
+                        name: "".into(),
+                        host: None,
+                    },
+                    Worker::names,
+                ),
                 reporter: report.worker,
                 saver: report.saver,
                 state,

@@ -108,6 +108,8 @@ record! {
         is_restored: bool => IsRestored(WHOLE_RECORDS_FORMAT),
         /// It ends this long after `opened`, in milliseconds; 0 for no limit. The time in the queue is added when it gets its slot.
         max_age_ms: u64 => MaxAgeMs(WHOLE_RECORDS_FORMAT),
+        /// The time of its open in seconds since 1970, for display; 0 if unknown. The directory's clock misses quiet periods.
+        opened_unix: u64 => OpenedUnix(WHOLE_RECORDS_FORMAT),
     }
 }
 

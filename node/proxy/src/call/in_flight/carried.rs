@@ -132,6 +132,9 @@ fn describe(number: u64, entry: &Entry) -> Option<pb::Call> {
     };
     let caller = entry.caller.as_ref()?;
     Some(pb::Call {
+        age_ms: entry
+            .began
+            .map_or(0, |began| began.elapsed().as_millis() as u64),
         number,
         connection: entry.connection,
         user: Some(user::encode(

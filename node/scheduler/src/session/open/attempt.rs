@@ -82,6 +82,7 @@ impl Sessions {
             keeps_named: placement.keeps_named,
             serial,
             max_age_ms: placement.version.max_age_ms,
+            opened_unix: clock::unix_seconds(),
         };
         let command = ranked.into_command(self.0.cluster.catalog().state().has_whole_records());
         let command = match &grant {

@@ -444,7 +444,7 @@ impl Sessions {
     }
 
     /// Whether the workers of an open are there, and busy rather than failed.
-    pub(super) fn is_busy(&self, request: &CallRequest) -> bool {
+    pub(in crate::session) fn is_busy(&self, request: &CallRequest) -> bool {
         self.sites(request).iter().any(Site::works)
     }
 }

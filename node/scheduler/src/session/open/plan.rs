@@ -106,6 +106,7 @@ mod tests {
         RankedOpen {
             serial: None,
             max_age_ms: 0,
+            opened_unix: 0,
             open: Open {
                 id: id(),
                 tenant: TenantId::from_random([2; 16]),

@@ -511,11 +511,11 @@ fn apply(
                 "Restarting the sidecar, once its calls have ended."
             } else if options.save.is_some() {
                 "Restarting the sidecar. Its sessions are saved, and their users move to other workers."
-            } else if findings.is_identified && options.on_end.is_none() && is_unchanged {
+            } else if findings.keeps_sessions && is_unchanged {
                 "Restarting the sidecar. Its sessions are kept."
             } else {
                 "Restarting the sidecar. Its sessions may end, after up to --drain-timeout. They are kept if the options and the token \
-             are unchanged, the old and the new sidecar identify the worker, and there is no --on-end."
+             are unchanged, and `--check` says that they survive a restart."
             },
         );
     }

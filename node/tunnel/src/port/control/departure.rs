@@ -1,8 +1,11 @@
 //! Decides whether the end of a control stream may be the loss of a machine, and records it (O-WRN-4).
 
 use super::{Control, StreamEnd};
+use crate::history::Event;
 use pontoon_health::Machine;
-use pontoon_raft::directory::command::DrainReason;
+use pontoon_proto::peer::session_event::Kind;
+use pontoon_raft::directory::command::{DrainReason, SidecarHost, WorkerNames};
+use std::sync::Arc;
 
 impl Control<'_> {
     pub(super) fn record_departure(&self, end: StreamEnd) {
@@ -32,6 +35,25 @@ impl Control<'_> {
             .health
             .losses()
             .depart(hello.worker, machine, self.received, reason);
+    }
+
+    /// Records a pause of the worker's network, which its sidecar reports to one node (O-WHY-2).
+    pub(super) fn record_pause(&self, lasted_ms: u64) {
+        let worker = WorkerNames {
+            id: self.hello.worker,
+            name: self.hello.name.as_str().into(),
+            host: Some(Arc::new(SidecarHost {
+                name: self.hello.host.name.clone(),
+                ..SidecarHost::default()
+            })),
+        };
+        let event = Event {
+            lasted_ms,
+            worker: Some(worker),
+            ..Event::new(Kind::Paused)
+        };
+        self.port.history.publish(&event, None);
+        self.port.history.keep(event);
     }
 
     /// Whether its sidecar or an operator is taking the worker out, or it is being recycled.

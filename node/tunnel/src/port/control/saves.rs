@@ -28,6 +28,7 @@ pub(super) struct Reported {
     /// The number of saves among all its troubles.
     blocked_slots: u32,
     renewed: Option<Instant>,
+    is_stopping: bool,
 }
 
 impl Reported {
@@ -79,6 +80,7 @@ impl Control<'_> {
         self.saves.troubles = troubles.filter_map(trouble).collect();
         self.saves.blocked_slots = saves.troubles.iter().filter(|one| one.is_save).count() as u32;
         self.saves.unsaved = unsaved;
+        self.saves.is_stopping = saves.is_stopping;
         for command in self.save_reports(&steps) {
             self.propose(command, Duration::ZERO);
         }
@@ -141,6 +143,7 @@ impl Control<'_> {
             function: self.hello.grant.function,
             saver,
             grace_ms: self.grace().as_millis() as u64,
+            is_stopping: self.saves.is_stopping,
             sessions: sessions.to_vec(),
             troubles: self.saves.troubles.clone(),
         };

@@ -44,6 +44,11 @@ fn h_4_slot_reassigned_within_one_entry_gets_a_higher_binding_index() {
         reason: EndReason::Released,
         binding: Some(first),
         lasted_ms: 0,
+        worker: world
+            .state
+            .worker(first.worker)
+            .map(|worker| worker.names()),
+        cause: None,
     };
     assert_eq!(
         world.effects,

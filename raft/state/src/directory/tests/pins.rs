@@ -10,6 +10,7 @@ use crate::directory::command::RankedOpen;
 use crate::directory::command::Wrapper;
 use crate::directory::command::*;
 use crate::directory::released;
+use crate::directory::saves::{Progress, SaveReport, StateId, Trouble};
 use crate::directory::session::Leaving;
 use crate::directory::{Directory, State};
 use crate::format::{ACCESS_FORMAT, ISOLATION_FORMAT, LEFT_FORMAT};
@@ -25,7 +26,7 @@ const BINDING: Binding = Binding {
     index: 0x0011_0000,
 };
 
-const ENDS: [EndReason; 10] = [
+const ENDS: [EndReason; 13] = [
     EndReason::Released,
     EndReason::Expired,
     EndReason::WorkerLost,
@@ -36,6 +37,9 @@ const ENDS: [EndReason; 10] = [
     EndReason::NodeLost,
     EndReason::Operator,
     EndReason::QueueFull,
+    EndReason::MaxAge,
+    EndReason::RestoreFailed,
+    EndReason::Discarded,
 ];
 
 const DRAINS: [DrainReason; 8] = [
@@ -216,6 +220,7 @@ fn commands() -> Vec<Command> {
             keeps_named: false,
             serial: None,
             max_age_ms: 0,
+            opened_unix: 0,
         })),
         Command::SetServer {
             worker: super::script::worker(1),
@@ -243,7 +248,46 @@ fn commands() -> Vec<Command> {
             ))
         }
         .into_command(true),
+        unsaved_report(),
+        Command::DiscardSave { id },
+        Command::AssignSerial { at_least: 7 },
     ]
+}
+
+fn unsaved_report() -> Command {
+    let id = session(1);
+    let trouble = Trouble {
+        id,
+        name: "room".to_owned(),
+        is_save: true,
+        has_failed: true,
+        output: "no bucket".to_owned(),
+    };
+    Command::ReportSaves(Box::new(SaveReport {
+        worker: worker(1),
+        function: super::names::FUNCTION,
+        saver: 5,
+        grace_ms: 9_000,
+        is_stopping: false,
+        sessions: vec![(
+            id,
+            StateId {
+                key: [3; 32],
+                serial: 7,
+            },
+            Progress::Unsaved,
+        )],
+        troubles: vec![trouble],
+    }))
+}
+
+/// A directory with a save that only a sidecar has remembered.
+fn state_with_save() -> Directory {
+    let mut world = World::of(crate::format::WHOLE_RECORDS_FORMAT);
+    world.apply(unsaved_report());
+    world.apply(Command::AssignSerial { at_least: 7 });
+    assert!(world.state.save(session(1)).is_some());
+    world.state
 }
 
 /// An attach with every field of format 13.
@@ -418,6 +462,7 @@ fn directory_records_match_golden_files() {
         ("state-envelope-key", state_with_options(ISOLATION_FORMAT)),
         ("state-rankings", blocked().state),
         ("state-claims", claimed().state),
+        ("state-saves", state_with_save()),
     ] {
         let mut bytes = Vec::new();
         codec::write_state(&state, &mut bytes).unwrap();

@@ -32,6 +32,7 @@ pub(super) fn open_ranked(
         keeps_named: false,
         serial: None,
         max_age_ms: 0,
+        opened_unix: 0,
         open,
         options: OpenOptions::default(),
         ranking,

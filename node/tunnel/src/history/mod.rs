@@ -1,37 +1,37 @@
-//! Recent events of this node: closed tunnels and control streams (K-CLS-1), and the connections, ends and rejected calls of
-//! sessions (O-WHY-1).
+//! Recent events of this node: closed tunnels and control streams (K-CLS-1), and the [`event`]s, connections and rejected
+//! calls of sessions (O-WHY-1).
 //!
 //! Each node keeps its own in memory, and the admin API gathers them. Successful calls record nothing.
 
+mod event;
+mod ring;
+mod snapshot;
+
+pub use event::Event;
+
 use crate::tunnel::close::{Close, CloseReason};
 use crate::tunnel::{Destination, Target};
-use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{FunctionId, RequestId, TenantId, VersionId, WorkerId};
 use pontoon_proto::peer as pb;
-use pontoon_raft::directory::command::{Account, Binding, EndReason, Name};
-use pontoon_raft::directory::saves::{StateId, Transfer};
-use std::collections::VecDeque;
+use pontoon_proto::peer::session_event::Kind;
+use pontoon_raft::catalog::Catalog;
+use ring::{KEPT, Ring, ago_ms};
+use std::borrow::Cow;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::OnceLock;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// The maximum number of entries of each kind.
 ///
-/// A closed tunnel takes 120 bytes and its text up to 256, a visit 160, and an end 128 and its name. A node where 28 sessions a second
-/// begin and end has 100,000 of each: 50 MB, and up to 25 MB of texts. A query scans all of them in a few milliseconds.
+/// A closed tunnel takes 128 bytes and its text up to 256, a visit 160, and an event 168 and 100 for its user. A node where 28 sessions a
+/// second begin and end has 100,000 of each: 80 MB, and up to 25 MB of texts. A query scans all of them in a few milliseconds.
 pub(crate) const KEPT_MAX: usize = 100_000;
-
-/// The number of entries of each kind that are kept regardless of age.
-pub(crate) const KEPT: usize = 1_000;
 
 /// The limit for rejected calls and control streams, of which clients can cause any number.
 const OTHERS_MAX: usize = 10_000;
-
-/// How long the entries beyond [`KEPT`] are kept.
-const KEPT_FOR: Duration = Duration::from_secs(3600);
 
 /// How much later than the sidecar a node may learn of a session's end.
 const ECHO_WITHIN: Duration = Duration::from_secs(1);
@@ -40,15 +40,24 @@ const ECHO_WITHIN: Duration = Duration::from_secs(1);
 const ECHOES: [CloseReason; 2] = [CloseReason::Broken, CloseReason::WorkerClosed];
 
 /// Each kind has its own ring, because hundreds of tunnels may close in a second and control streams rarely do.
-#[derive(Debug)]
 pub struct History {
     tunnels: Ring<Closed>,
     sidecars: Ring<Closed>,
     past_connections: Ring<PastConnection>,
-    ends: Ring<End>,
-    transfers: Ring<(RequestId, Transfer, Arc<StateId>)>,
+    /// By the number of their kind.
+    events: [Ring<Event>; 5],
+    subscriber: OnceLock<Subscriber>,
     rejected: Ring<RejectedCall>,
     recently_ended: Ring<RequestId>,
+}
+
+/// Receives the events that this node publishes. It must not block.
+type Subscriber = Box<dyn Fn(&pb::SessionEvent) + Send + Sync>;
+
+impl std::fmt::Debug for History {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("History").finish_non_exhaustive()
+    }
 }
 
 /// A closed tunnel, or a closed control stream if `session` is `None`.
@@ -56,7 +65,7 @@ pub struct History {
 struct Closed {
     session: Option<RequestId>,
     worker: WorkerId,
-    reason: &'static str,
+    reason: Cow<'static, str>,
     code: Option<u32>,
     text: Box<str>,
     lasted: Duration,
@@ -96,25 +105,6 @@ pub struct PastConnection {
     pub broken: bool,
 }
 
-/// A session that has ended.
-#[derive(Debug)]
-pub struct End {
-    /// The session.
-    pub id: RequestId,
-    /// The reason for its end.
-    pub reason: EndReason,
-    /// Its slot, if it had one.
-    pub binding: Option<Binding>,
-    /// The worker's name, if it was still known.
-    pub worker: Option<Arc<str>>,
-    /// Its duration.
-    pub lasted: Duration,
-    /// Its name, if it had one.
-    pub name: Option<Arc<Name>>,
-    /// The user whose usage it counts for.
-    pub account: Option<Arc<Account>>,
-}
-
 /// A rejected call that named a session or belonged to one.
 #[derive(Debug)]
 struct RejectedCall {
@@ -129,8 +119,8 @@ impl Default for History {
             tunnels: Ring::new(KEPT_MAX),
             sidecars: Ring::new(OTHERS_MAX),
             past_connections: Ring::new(KEPT_MAX),
-            ends: Ring::new(KEPT_MAX),
-            transfers: Ring::new(KEPT_MAX),
+            events: [KEPT_MAX, KEPT_MAX, OTHERS_MAX, OTHERS_MAX, OTHERS_MAX].map(Ring::new),
+            subscriber: OnceLock::new(),
             rejected: Ring::new(OTHERS_MAX),
             recently_ended: Ring::new(KEPT),
         }
@@ -144,13 +134,13 @@ impl History {
         self.tunnels.push(Closed {
             session: Some(id),
             worker: destination.worker(),
-            reason: close.reason.label(),
+            reason: close.reason.label().into(),
             code: close.code,
             text: close.text.as_str().into(),
             label: None,
             lasted,
         });
-        if ECHOES.contains(&close.reason) && self.recently_ended.contains_recent(&id) {
+        if ECHOES.contains(&close.reason) && self.recently_ended.contains_recent(&id, ECHO_WITHIN) {
             self.relabel_echoes(id);
         }
     }
@@ -169,8 +159,8 @@ impl History {
         let mut all = self.tunnels.lock();
         let recent = |(at, _): &&mut (Instant, Closed)| *at + ECHO_WITHIN > now;
         for (_, closed) in all.iter_mut().rev().take_while(recent) {
-            if closed.session == Some(id) && echoes.contains(&closed.reason) {
-                closed.reason = CloseReason::SessionEnded(None).label();
+            if closed.session == Some(id) && echoes.contains(&&*closed.reason) {
+                closed.reason = CloseReason::SessionEnded(None).label().into();
             }
         }
     }
@@ -187,7 +177,7 @@ impl History {
         self.sidecars.push(Closed {
             session: None,
             worker,
-            reason,
+            reason: reason.into(),
             code: None,
             text: text.into(),
             label: Some(Box::new(label)),
@@ -200,14 +190,23 @@ impl History {
         self.past_connections.push(visit);
     }
 
-    /// Records the details of an ended session.
-    pub fn end(&self, end: End) {
-        self.ends.push(end);
+    /// Sets the only subscriber.
+    pub fn subscribe(&self, subscriber: impl Fn(&pb::SessionEvent) + Send + Sync + 'static) {
+        self.subscriber.get_or_init(|| Box::new(subscriber));
     }
 
-    /// The restore or the save of a session has a result.
-    pub fn transfer(&self, id: RequestId, outcome: Transfer, state: Arc<StateId>) {
-        self.transfers.push((id, outcome, state));
+    /// Logs an event, and passes it to the subscriber. Only one node does that for each event.
+    pub fn publish(&self, event: &Event, catalog: Option<&Catalog>) {
+        let event = event.to_proto(catalog, 0);
+        event::log(&event);
+        self.subscriber
+            .get()
+            .inspect(|subscriber| subscriber(&event));
+    }
+
+    /// Keeps an event for queries. Several nodes may do that.
+    pub fn keep(&self, event: Event) {
+        self.events[event.kind as usize].push(event);
     }
 
     /// A call that named this session or belonged to it was rejected.
@@ -215,9 +214,13 @@ impl History {
         self.rejected.push(RejectedCall { id, client, fault });
     }
 
-    /// The matching entries, newest first. A query for a session also returns its visits, its end and its rejected calls.
-    pub fn query(&self, request: &pb::ClosesRequest) -> pb::ClosesReply {
+    /// The matching entries, newest first. A query for a session also returns its visits, its events and its rejected calls, and one
+    /// for a worker its pauses.
+    pub fn query(&self, request: &pb::ClosesRequest, catalog: &Catalog) -> pb::ClosesReply {
         let limit = request.limit as usize;
+        if let Some(search) = &request.search {
+            return self.events(limit, catalog, |event| event.matches(search, catalog));
+        }
         let matches = |closed: &Closed| {
             let session = closed.session.map(RequestId::to_bytes).unwrap_or_default();
             (request.worker.is_empty() || request.worker == closed.worker.to_bytes()[..])
@@ -228,110 +231,60 @@ impl History {
         closed.extend(self.sidecars.newest(limit, matches, Closed::to_proto));
         closed.sort_by_key(|closed| closed.ago_ms);
         closed.truncate(limit);
-        let mut reply = pb::ClosesReply {
-            closed,
-            ..pb::ClosesReply::default()
-        };
-        if !request.request_id.is_empty() {
-            let is = |id: RequestId| request.request_id == id.to_bytes()[..];
-            let visits = &self.past_connections;
-            reply.visits = visits.newest(limit, |one| is(one.target.id), PastConnection::to_proto);
-            reply.ended = self.ends.newest(limit, |one| is(one.id), End::to_proto);
-            reply.transfers = self.transfers.newest(
-                limit,
-                |(id, ..)| is(*id),
-                |(_, outcome, state), ago_ms| {
-                    let [key, serial] = state.texts();
-                    pb::Transfer {
-                        outcome: outcome.label().to_owned(),
-                        key,
-                        serial,
-                        ago_ms,
-                    }
-                },
-            );
-            let rejected = &self.rejected;
-            reply.refused = rejected.newest(limit, |one| is(one.id), RejectedCall::to_proto);
-        }
-        if !request.session_name.is_empty() {
-            let has_name = |one: &End| {
-                one.name
+        let is = |id: RequestId| request.request_id == id.to_bytes()[..];
+        let mut reply = if !request.request_id.is_empty() {
+            pb::ClosesReply {
+                visits: self.past_connections.newest(
+                    limit,
+                    |one| is(one.target.id),
+                    PastConnection::to_proto,
+                ),
+                refused: self
+                    .rejected
+                    .newest(limit, |one| is(one.id), RejectedCall::to_proto),
+                ..self.events(limit, catalog, |event| event.id.is_some_and(is))
+            }
+        } else if !request.session_name.is_empty() {
+            self.events(limit, catalog, |event| {
+                event
+                    .name
                     .as_ref()
                     .is_some_and(|name| name.text == request.session_name)
+            })
+        } else {
+            let is_of_worker = |event: &Event| {
+                event
+                    .worker
+                    .as_ref()
+                    .is_some_and(|worker| request.worker == worker.id.to_bytes()[..])
             };
-            reply.ended = self.ends.newest(limit, has_name, End::to_proto);
-        }
+            let pauses = &self.events[Kind::Paused as usize];
+            pb::ClosesReply {
+                events: pauses.newest(limit, is_of_worker, |one, ago| one.to_proto(None, ago)),
+                ..Default::default()
+            }
+        };
+        reply.closed = closed;
         reply
     }
-}
 
-/// The newest entries of one kind, oldest first.
-#[derive(Debug)]
-struct Ring<T> {
-    capacity: usize,
-    all: Mutex<VecDeque<(Instant, T)>>,
-}
-
-impl<T> Ring<T> {
-    fn new(capacity: usize) -> Self {
-        let all = Mutex::default();
-        Self { capacity, all }
-    }
-
-    fn push(&self, entry: T) {
-        let now = clock::now();
-        let mut all = self.lock();
-        // Two per push, so that the ring shrinks after a busy hour.
-        for _ in 0..2 {
-            let old = all.front().is_some_and(|(at, _)| *at + KEPT_FOR < now);
-            if all.len() >= self.capacity || (old && all.len() >= KEPT) {
-                all.pop_front();
-            }
-        }
-        // A ring buffer eventually writes to all of its capacity, so doubling it would double the resident memory.
-        let len = all.len();
-        let fitting = (len + len / 16 + 16).min(self.capacity);
-        if len == all.capacity() {
-            all.reserve_exact(fitting - len);
-        } else if all.capacity() > 2 * fitting {
-            all.shrink_to(fitting);
-        }
-        all.push_back((now, entry));
-    }
-
-    /// The newest `limit` matching entries. `to_proto` also gets the age of each in milliseconds.
-    fn newest<M>(
+    /// The newest `limit` matching events of each kind.
+    fn events(
         &self,
         limit: usize,
-        matches: impl Fn(&T) -> bool,
-        to_proto: impl Fn(&T, u64) -> M,
-    ) -> Vec<M> {
-        let all = self.lock();
-        let found = all.iter().rev().filter(|(_, one)| matches(one)).take(limit);
-        found.map(|(at, one)| to_proto(one, ago_ms(*at))).collect()
+        catalog: &Catalog,
+        matches: impl Fn(&Event) -> bool,
+    ) -> pb::ClosesReply {
+        let [ended, others @ ..] = self
+            .events
+            .each_ref()
+            .map(|ring| ring.newest(limit, &matches, |one, ago| one.to_proto(Some(catalog), ago)));
+        pb::ClosesReply {
+            ended,
+            events: others.concat(),
+            ..Default::default()
+        }
     }
-
-    /// Whether this entry was pushed within [`ECHO_WITHIN`].
-    fn contains_recent(&self, entry: &T) -> bool
-    where
-        T: PartialEq,
-    {
-        let now = clock::now();
-        let all = self.lock();
-        let mut recent = all
-            .iter()
-            .rev()
-            .take_while(|(at, _)| *at + ECHO_WITHIN > now);
-        recent.any(|(_, one)| one == entry)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<(Instant, T)>> {
-        self.all.lock()
-    }
-}
-
-fn ago_ms(at: Instant) -> u64 {
-    at.elapsed().as_millis() as u64
 }
 
 impl Closed {
@@ -347,7 +300,7 @@ impl Closed {
                 .into(),
             worker: self.worker.to_bytes().to_vec().into(),
             request_id: session.unwrap_or_default().into(),
-            reason: self.reason.to_owned(),
+            reason: self.reason.to_string(),
             code: self.code,
             text: self.text.to_string(),
             lasted_ms: self.lasted.as_millis() as u64,
@@ -367,6 +320,7 @@ impl ClientConnection {
             worker: target.binding.worker.to_bytes().to_vec().into(),
             slot: target.binding.slot,
             came_ms: ago_ms(self.joined_at),
+            request_id: target.id.to_bytes().to_vec().into(),
             left_ms: None,
             broken: false,
         }
@@ -383,44 +337,10 @@ impl PastConnection {
     }
 }
 
-impl End {
-    fn to_proto(&self, ago_ms: u64) -> pb::Ended {
-        let binding = self.binding;
-        let worker = binding.map(|binding| binding.worker.to_bytes().to_vec());
-        let account = self.account.as_deref();
-        let key = account.and_then(|account| account.credential.key);
-        pb::Ended {
-            tenant: account
-                .map(|account| account.tenant.to_bytes().to_vec())
-                .unwrap_or_default()
-                .into(),
-            subject: account
-                .and_then(|account| account.credential.subject.as_deref())
-                .unwrap_or_default()
-                .to_owned(),
-            key: key
-                .map(|key| key.to_bytes().to_vec())
-                .unwrap_or_default()
-                .into(),
-            reason: self.reason.label().to_owned(),
-            name: self
-                .name
-                .as_ref()
-                .map(|name| name.text.clone())
-                .unwrap_or_default(),
-            request_id: self.id.to_bytes().to_vec().into(),
-            worker: worker.unwrap_or_default().into(),
-            worker_name: self.worker.as_deref().unwrap_or_default().to_owned(),
-            slot: binding.map_or(0, |binding| binding.slot),
-            lasted_ms: self.lasted.as_millis() as u64,
-            ago_ms,
-        }
-    }
-}
-
 impl RejectedCall {
     fn to_proto(&self, ago_ms: u64) -> pb::Refused {
         pb::Refused {
+            request_id: self.id.to_bytes().to_vec().into(),
             client: self.client.to_string(),
             fault: self.fault.row().label.to_owned(),
             text: self.fault.row().text.to_owned(),
@@ -433,6 +353,7 @@ impl RejectedCall {
 mod tests {
     use super::*;
     use pontoon_proto::id::RegionId;
+    use pontoon_raft::directory::command::{Binding, WorkerNames};
 
     fn worker(number: u128) -> WorkerId {
         WorkerId(uuid::Uuid::from_u128(number))
@@ -444,11 +365,14 @@ mod tests {
 
     fn query(history: &History, of: Option<u128>, limit: u32) -> Vec<u64> {
         let worker = of.map(|of| worker(of).to_bytes().to_vec().into());
-        let reply = history.query(&pb::ClosesRequest {
-            worker: worker.unwrap_or_default(),
-            limit,
-            ..pb::ClosesRequest::default()
-        });
+        let reply = history.query(
+            &pb::ClosesRequest {
+                worker: worker.unwrap_or_default(),
+                limit,
+                ..pb::ClosesRequest::default()
+            },
+            &Catalog::default(),
+        );
         reply.closed.iter().map(|one| one.lasted_ms).collect()
     }
 
@@ -468,7 +392,9 @@ mod tests {
         close(2, CloseReason::Broken);
         let reasons = || {
             let all = history.tunnels.lock();
-            all.iter().map(|(_, one)| one.reason).collect::<Vec<_>>()
+            all.iter()
+                .map(|(_, one)| one.reason.clone())
+                .collect::<Vec<_>>()
         };
         history.ended(session(1));
         assert_eq!(reasons(), ["session_ended", "released", "broken"]);
@@ -499,47 +425,14 @@ mod tests {
         assert_eq!((all.len(), all.last()), (OTHERS_MAX, Some(&2)));
     }
 
-    /// Proves O-WHY-1b.
-    #[tokio::test(start_paused = true)]
-    async fn o_why_1_a_thousand_are_kept_and_more_of_them_for_an_hour() {
-        let ring = Ring::new(KEPT_MAX);
-        let push = |count| (0..count).for_each(|_| ring.push(()));
-        push(3 * KEPT);
-        tokio::time::advance(KEPT_FOR / 2).await;
-        push(KEPT);
-        assert_eq!(ring.lock().len(), 4 * KEPT);
-        tokio::time::advance(KEPT_FOR / 2 + ECHO_WITHIN).await;
-        push(3 * KEPT);
-        // The first are gone, and those of half an hour ago are there.
-        assert_eq!(ring.lock().len(), 4 * KEPT);
-        push(KEPT_MAX);
-        assert_eq!(ring.lock().len(), KEPT_MAX);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn ring_allocation_follows_its_length() {
-        let ring = Ring::new(KEPT_MAX);
-        let push = |count| (0..count).for_each(|_| ring.push(()));
-        push(70_000);
-        assert!(ring.lock().capacity() < 75_000);
-        push(KEPT_MAX);
-        assert_eq!(ring.lock().capacity(), KEPT_MAX);
-        // A trickle after a busy hour.
-        for _ in 0..KEPT_MAX / 100 {
-            tokio::time::advance(KEPT_FOR + ECHO_WITHIN).await;
-            push(100);
-        }
-        assert!(ring.lock().capacity() < 3 * KEPT);
-    }
-
     #[test]
     fn o_why_1_entry_sizes_match_the_documented_limit() {
         let sizes = [
             size_of::<(Instant, Closed)>(),
             size_of::<(Instant, PastConnection)>(),
-            size_of::<(Instant, End)>(),
+            size_of::<(Instant, Event)>(),
         ];
-        assert_eq!(sizes, [120, 160, 128]);
+        assert_eq!(sizes, [128, 160, 168]);
     }
 
     #[test]
@@ -567,22 +460,30 @@ mod tests {
                 },
                 broken: true,
             });
-            history.end(End {
-                id,
-                reason: EndReason::Expired,
-                binding: None,
-                worker: Some("gpu-7".into()),
-                lasted: Duration::from_secs(7),
-                name: None,
-                account: None,
+            history.keep(Event {
+                id: Some(id),
+                reason: "expired".into(),
+                worker: Some(WorkerNames {
+                    id: worker(1),
+                    name: "gpu-7".into(),
+                    host: None,
+                }),
+                ..Event::new(Kind::Ended)
             });
             history.refused(id, client, Fault::SessionNotFound);
         }
-        let reply = history.query(&pb::ClosesRequest {
-            request_id: session(2).to_bytes().to_vec().into(),
-            limit: 10,
-            ..pb::ClosesRequest::default()
-        });
+        // A reload passes all of that on.
+        let snapshot = history.snapshot(&Catalog::default());
+        let history = History::default();
+        history.restore(snapshot, 0);
+        let reply = history.query(
+            &pb::ClosesRequest {
+                request_id: session(2).to_bytes().to_vec().into(),
+                limit: 10,
+                ..pb::ClosesRequest::default()
+            },
+            &Catalog::default(),
+        );
         let [visit] = &reply.visits[..] else {
             panic!("{reply:?}");
         };
@@ -593,7 +494,7 @@ mod tests {
         };
         assert_eq!((&*end.reason, &*end.worker_name), ("expired", "gpu-7"));
         assert_eq!(reply.refused.len(), 1);
-        let all = history.query(&pb::ClosesRequest::default());
+        let all = history.query(&pb::ClosesRequest::default(), &Catalog::default());
         assert_eq!(all, pb::ClosesReply::default());
     }
 }
