@@ -1,4 +1,5 @@
-//! Checks that the conformance table matches `docs/reference/contract.md`: no row is missing, and none is unknown.
+//! Checks that the conformance table matches the client rows of `docs/reference/contract.md` and of `docs/internals`: no row is
+//! missing, and none is unknown.
 
 use super::table::rows;
 use std::collections::BTreeSet;
@@ -219,10 +220,16 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("C-RSM-10", "needs a partition: failures/session_ends.rs"),
 ];
 
-/// The ids of the contract that begin with `C-`.
+/// The ids of the contract and of the internals that begin with `C-`.
 fn contract() -> BTreeSet<String> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/contract.md");
-    let text = std::fs::read_to_string(path).expect("docs/reference/contract.md");
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
+    let text: String = std::fs::read_dir(docs.join("internals"))
+        .expect("docs/internals")
+        .map(|page| page.expect("a readable entry").path())
+        .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
+        .chain([docs.join("reference/contract.md")])
+        .map(|path| std::fs::read_to_string(path).expect("a readable page") + "\n")
+        .collect();
     let cells = text.lines().filter_map(|line| line.strip_prefix("| C-"));
     let ids = cells.filter_map(|rest| rest.split_whitespace().next());
     // A letter marks a further row of the same id.
@@ -247,7 +254,7 @@ fn the_table_has_every_row_of_the_contract_and_no_other() {
         }
     }
     for id in table.union(&elsewhere).filter(|id| !contract.contains(*id)) {
-        wrong.push(format!("{id} is not in docs/reference/contract.md"));
+        wrong.push(format!("{id} has no row in the contract or the internals"));
     }
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
 }

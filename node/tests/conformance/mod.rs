@@ -1,4 +1,5 @@
-//! The conformance suite: checks real processes against the client requirements ("rows") of `docs/reference/contract.md`.
+//! The conformance suite: checks real processes against the client requirements ("rows") of `docs/reference/contract.md`
+//! and of the pages that `docs/internals/rules.md` lists.
 //!
 //! [`table`] lists the rows, and each section's module has their checks. [`worker`] is the echo worker behind the target.
 //! [`mutant`] violates rows on purpose, and [`mutants`] verifies that the checks detect that. `docs/internals/conformance.md`

@@ -1,4 +1,4 @@
-//! Ties `docs/reference/contract.md` to the tests and to the troubleshooting page.
+//! Ties the rows of `docs/reference/contract.md` and of `docs/internals` to the tests, and the errors to the troubleshooting page.
 
 use super::{report, root, sources};
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,25 +48,45 @@ const UNTESTED: &[(&str, &str)] = &[
     ),
 ];
 
-/// The ids of the rows of `docs/reference/contract.md`.
+fn contract() -> String {
+    fs::read_to_string(root().join("docs/reference/contract.md"))
+        .expect("docs/reference/contract.md")
+}
+
+/// The text of all pages in `docs/internals`.
+fn internals() -> String {
+    let pages = fs::read_dir(root().join("docs/internals")).expect("docs/internals");
+    pages
+        .map(|page| page.expect("a readable entry").path())
+        .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
+        .map(|path| fs::read_to_string(path).expect("a readable page") + "\n")
+        .collect()
+}
+
+fn is_id(word: &str) -> bool {
+    ["C-", "K-", "O-"]
+        .iter()
+        .any(|start| word.starts_with(start))
+}
+
+/// The table rows that begin with an id: (id, the other cells).
+fn rows_in(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    text.lines()
+        .filter_map(|line| line.split_once('|')?.1.split_once('|'))
+        .map(|(id, cells)| (id.trim(), cells))
+        .filter(|(id, _)| is_id(id))
+}
+
+/// The ids of the rows of the contract and of the internals.
 fn rows() -> BTreeSet<String> {
-    let text = fs::read_to_string(root().join("docs/reference/contract.md"))
-        .expect("docs/reference/contract.md");
     let mut rows = BTreeSet::new();
-    for line in text.lines() {
-        let Some(id) = line.split('|').map(str::trim).nth(1) else {
-            continue;
-        };
-        let known = ["C-", "K-", "O-"].iter().any(|start| id.starts_with(start));
-        if known && !rows.insert(id.to_owned()) {
-            panic!("docs/reference/contract.md has two rows {id}");
+    for (name, text) in [("the contract", contract()), ("the internals", internals())] {
+        let count = rows_in(&text).count();
+        assert!(count > 60, "only {count} rows were found in {name}");
+        for (id, _) in rows_in(&text) {
+            assert!(rows.insert(id.to_owned()), "{id} has two rows");
         }
     }
-    assert!(
-        rows.len() > 60,
-        "docs/reference/contract.md has only {} rows",
-        rows.len()
-    );
     rows
 }
 
@@ -130,10 +150,7 @@ fn every_row_has_a_test_and_every_citation_has_a_row() {
         for id in citations(&source.text) {
             untested.remove(&id);
             if !rows.contains(&id) {
-                wrong.push(format!(
-                    "{} cites {id}, which is not in the contract",
-                    source.path
-                ));
+                wrong.push(format!("{} cites {id}, which has no row", source.path));
             }
         }
     }
