@@ -77,6 +77,11 @@ fn rows_in(text: &str) -> impl Iterator<Item = (&str, &str)> {
         .filter(|(id, _)| is_id(id))
 }
 
+fn ids_in(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-')
+        .filter(|word| is_id(word))
+}
+
 /// The ids of the rows of the contract and of the internals.
 fn rows() -> BTreeSet<String> {
     let mut rows = BTreeSet::new();
@@ -164,6 +169,29 @@ fn every_row_has_a_test_and_every_citation_has_a_row() {
             .iter()
             .map(|id| format!("no test has {id} in its name, or `/// Proves {id}.` above it")),
     );
+    report(wrong);
+}
+
+#[test]
+fn no_promise_refers_to_another_row() {
+    let mut wrong = Vec::new();
+    for (id, cells) in rows_in(&contract()) {
+        let others = ids_in(cells);
+        wrong.extend(others.map(|other| format!("{id} refers to {other}: state the fact instead")));
+    }
+    report(wrong);
+}
+
+#[test]
+fn rules_name_only_promises_of_the_contract() {
+    let contract = contract();
+    let promises: BTreeSet<&str> = rows_in(&contract).map(|(id, _)| id).collect();
+    let mut wrong = Vec::new();
+    for (id, cells) in rows_in(&internals()) {
+        let named = ids_in(cells.rsplit('|').nth(1).unwrap_or_default());
+        let unknown = named.filter(|promise| !promises.contains(promise));
+        wrong.extend(unknown.map(|promise| format!("{id}: {promise} is not in the contract")));
+    }
     report(wrong);
 }
 
