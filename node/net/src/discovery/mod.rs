@@ -56,7 +56,12 @@ pub async fn resolve(text: &str) -> io::Result<Vec<SocketAddr>> {
         Address::Socket(socket) => Ok(vec![socket]),
         address => {
             let of_machine = || NameResolver::new(Source::of_machine());
-            RESOLVER.get_or_init(of_machine).resolve(&address).await
+            // Boxed, because the resolver's types are so deep that the futures of some callers would exceed the compiler's limit.
+            RESOLVER
+                .get_or_init(of_machine)
+                .resolve(&address)
+                .boxed()
+                .await
         }
     }
 }
