@@ -230,10 +230,12 @@ class Usage(Feature):
 
     def after_restart(self) -> None:
         for binary in self.cluster.command_lines:
-            rows = {(row["tenant"], row["user"]): row for row in self.cluster.admin("usage", binary=binary)["rows"]}
+            rows = self.cluster.admin("usage", binary=binary)["rows"]
             for old in self.rows:
-                new = rows.get((old["tenant"], old["user"]), {})
-                assert old.keys() <= new.keys() and new["calls"] >= old["calls"], f"the usage {old} became {new}"
+                # Each key without a subject has a row of its own, where releases up to 0.9.0 have one row for all of them.
+                new = [row for row in rows if (row["tenant"], "" if row["key_id"] else row["user"]) == (old["tenant"], old["user"])]
+                has_fields = all(old.keys() <= row.keys() for row in new)
+                assert new and has_fields and sum(row["calls"] for row in new) >= old["calls"], f"the usage {old} became {new}"
 
 
 class SavedUsage(Feature):
