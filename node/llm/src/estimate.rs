@@ -1,30 +1,9 @@
 //! Estimates the tokens of a request or a response from its JSON, for a server that reports none (C-USR-4). Pure.
 //!
-//! It reads each byte once, and keeps only the first few of each generated text. The weights are in hundredths of a token, and were fitted to the tokenizers of common models.
+//! It keeps only the first few bytes of each generated text. [`super::weight`] weighs the strings.
 
 use super::repeats::{Output, START};
-
-/// The weights of the first letter of a word, of each letter after [`SHORT_WORD`], of a digit, and of any other visible ASCII character.
-const WORD: u64 = 100;
-const LETTER: u64 = 15;
-const DIGIT: u64 = 70;
-const SYMBOL: u64 = 60;
-
-/// The weights of a character with two bytes in UTF-8, such as a Cyrillic one, and of a longer one, such as a Chinese one.
-const NARROW: u64 = 40;
-const WIDE: u64 = 75;
-
-const TOKEN: u64 = 100;
-
-/// Most words of up to this many letters are one token.
-const SHORT_WORD: u32 = 6;
-
-/// A run of this many characters of base64 is no text.
-const ENCODED_RUN: u32 = 64;
-
-/// A string with at least this many such characters is an image or a sound, which counts as [`MEDIA_TOKENS`].
-const MEDIA_MIN: u32 = 1_024;
-const MEDIA_TOKENS: u64 = 500;
+use super::weight::{BLOCK, Block, TOKEN, Weight, mask};
 
 /// The ends of a request's keys whose values are text, whatever they look like.
 const PROMPT_KEYS: [&[u8]; 3] = [b"content", b"text", b"prompt"];
@@ -54,9 +33,8 @@ enum Place {
     Outside,
     Number,
     String,
-    Escape,
-    /// In `\uXXXX`, with the number of digits that were read, and their value.
-    Unicode(u8, u32),
+    /// In an incomplete escape, with its bytes so far and their number.
+    Escape([u8; 6], u8),
     /// The request is not JSON.
     Ignored,
 }
@@ -64,16 +42,7 @@ enum Place {
 /// The state within one string.
 #[derive(Clone, Copy, Debug, Default)]
 struct Text {
-    weight: u64,
-    /// The length of the current word.
-    letters: u32,
-    /// The length and the weight of the current run of base64's characters.
-    run: u32,
-    run_weight: u64,
-    /// The length of the runs that were no text.
-    encoded: u32,
-    /// It is a prompt, so it has no encoded runs.
-    is_prompt: bool,
+    weight: Weight,
     /// Its last bytes.
     end: u64,
     /// Its first bytes and their number, if it was generated.
@@ -100,103 +69,27 @@ pub struct Estimator {
     output: Output,
 }
 
-/// The weight of a character that is no letter of ASCII.
-const fn weight_of(character: u32) -> u64 {
-    match character {
-        0x20 => 0,
-        0x30..=0x39 => DIGIT,
-        0..0x80 => SYMBOL,
-        0x80..0x800 => NARROW,
-        _ => WIDE,
-    }
-}
-
-/// For each byte of UTF-8: its own weight, and 1 if it is a letter of ASCII.
-const BYTES: [(u8, u8); 256] = {
-    let mut all = [(0, 0); 256];
-    let mut byte = 0;
-    while byte < all.len() {
-        all[byte] = match byte as u8 {
-            b'a'..=b'z' | b'A'..=b'Z' => (0, 1),
-            0x80..0xc0 => (0, 0),
-            0xe0.. => (WIDE as u8, 0),
-            _ => (weight_of(byte as u32) as u8, 0),
-        };
-        byte += 1;
-    }
-    all
-};
-
-fn is_base64(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/')
+/// The character and the length of the escape that `data` begins with; `None` if that is incomplete.
+fn unescape(data: &[u8]) -> Option<(u16, usize)> {
+    Some(match data.get(1)? {
+        b'u' => {
+            let digit = |byte: u8| u16::from((byte & 0xf) + 9 * (byte >> 6 & 1)) & 0xf;
+            let digits = data.get(2..6)?.iter();
+            (digits.fold(0, |value, byte| value << 4 | digit(*byte)), 6)
+        }
+        b'n' | b'r' | b't' | b'b' | b'f' => (b'\n'.into(), 2),
+        byte => ((*byte).into(), 2),
+    })
 }
 
 impl Text {
-    fn add(&mut self, character: u32) {
-        self.end = self.end << 8 | u64::from(character.min(0xff));
-        let byte = u8::try_from(character).unwrap_or(0xff);
-        self.letters = if byte.is_ascii_alphabetic() {
-            self.letters.saturating_add(1)
-        } else {
-            0
-        };
-        let weight = match self.letters {
-            0 => weight_of(character),
-            1 => WORD,
-            2..=SHORT_WORD => 0,
-            _ => LETTER,
-        };
-        if is_base64(byte) && !self.is_prompt {
-            self.run = self.run.saturating_add(1);
-            self.run_weight += weight;
-        } else {
-            // The line breaks of wrapped base64 are no text either.
-            let is_text = self.end_run();
-            self.weight += weight * u64::from(is_text);
-        }
-    }
-
-    /// Adds characters without escapes.
-    fn add_all(&mut self, mut data: &[u8]) {
-        while let Some((&byte, rest)) = data.split_first() {
-            if self.run >= ENCODED_RUN && is_base64(byte) {
-                let length = data.iter().take_while(|byte| is_base64(**byte)).count();
-                self.run = self.run.saturating_add(length as u32);
-                data = &data[length..];
-                continue;
-            }
-            data = rest;
-            match byte {
-                0x80..0xc0 => {}
-                0xe0.. => self.add(0x800),
-                _ => self.add(byte.into()),
-            }
-        }
-    }
-
-    /// The same for a prompt, in a loop without branches.
-    fn add_prompt(&mut self, data: &[u8]) {
-        let mut letters = self.letters;
-        let mut weight = 0;
-        for byte in data {
-            let (own, letter) = BYTES[usize::from(*byte)];
-            letters = (letters + 1) * u32::from(letter);
-            weight += u64::from(own)
-                + WORD * u64::from(letters == 1)
-                + LETTER * u64::from(letters > SHORT_WORD);
-        }
-        self.letters = letters.min(SHORT_WORD);
-        self.weight += weight;
-        self.skip(data);
-    }
-
     fn extend_start(&mut self, data: &[u8]) {
         let length = data.len().min(START - self.start_length);
         self.start[self.start_length..][..length].copy_from_slice(&data[..length]);
         self.start_length += length;
     }
 
-    fn add_to(self, output: &mut Output, key: u64) {
+    fn add_to(&self, output: &mut Output, key: u64) {
         output.add(
             key,
             (self.start_length == START).then_some(self.start),
@@ -204,34 +97,15 @@ impl Text {
         );
     }
 
-    /// Keeps only the end of characters that don't count.
-    fn skip(&mut self, data: &[u8]) {
+    fn extend_end(&mut self, data: &[u8]) {
         for byte in &data[data.len().saturating_sub(8)..] {
             self.end = self.end << 8 | u64::from(*byte);
         }
     }
 
-    /// Returns whether the run was text.
-    fn end_run(&mut self) -> bool {
-        let run = std::mem::take(&mut self.run);
-        let weight = std::mem::take(&mut self.run_weight);
-        if run < ENCODED_RUN {
-            self.weight += weight;
-        } else {
-            self.encoded = self.encoded.saturating_add(run);
-        }
-        run < ENCODED_RUN
-    }
-
     /// A string that is not empty has at least one token.
-    fn total(mut self) -> u64 {
-        self.end_run();
-        let media = if self.encoded >= MEDIA_MIN {
-            MEDIA_TOKENS * TOKEN
-        } else {
-            u64::from(self.encoded) * LETTER
-        };
-        (self.weight + media).max(TOKEN * u64::from(self.end != 0))
+    fn total(&self) -> u64 {
+        self.weight.total().max(TOKEN * u64::from(self.end != 0))
     }
 
     fn ends_with(&self, end: &[u8]) -> bool {
@@ -257,48 +131,46 @@ impl Estimator {
     /// Reads the next part of the body.
     pub fn observe(&mut self, mut data: &[u8]) {
         while let Some((&byte, rest)) = data.split_first() {
-            if !self.is_response && self.weight + self.text.weight >= REQUEST_TOKENS_MAX * TOKEN {
+            if !self.is_response
+                && self.weight + self.text.weight.so_far() >= REQUEST_TOKENS_MAX * TOKEN
+            {
                 return;
             }
-            if self.place == Place::String && !matches!(byte, b'"' | b'\\' | b'\n') {
-                let next = &data[..data.len().min(STRETCH_MAX)];
-                let length = memchr::memchr3(b'"', b'\\', b'\n', next).unwrap_or(next.len());
-                let plain;
-                (plain, data) = data.split_at(length);
-                match (self.is_response, self.is_text) {
-                    (true, false) => self.text.skip(plain),
-                    (false, true) => self.text.add_prompt(plain),
-                    (false, false) => self.text.add_all(plain),
-                    (true, true) => {
-                        self.text.extend_start(plain);
-                        self.text.add_all(plain);
-                    }
-                }
+            let length = match self.place {
+                Place::String => self.read_characters(&data[..data.len().min(STRETCH_MAX)]),
+                Place::Number => data
+                    .first_chunk()
+                    .map_or(0, |block| self.read_numbers(block)),
+                _ => 0,
+            };
+            if length > 0 {
+                data = &data[length..];
                 continue;
             }
             data = rest;
             self.place = match (self.place, byte) {
                 (Place::Ignored, _) => return,
-                (Place::Start, b'{') => Place::Outside,
+                (Place::Start, b'{') => {
+                    self.depth = 1;
+                    Place::Outside
+                }
                 // These may be a byte-order mark.
                 (Place::Start, b' ' | b'\t' | b'\r' | b'\n' | 0x80..) => Place::Start,
                 (Place::Start, _) => Place::Ignored,
                 // A stream's comment may have a single quote.
                 (Place::String, b'"' | b'\n') => self.end_string(),
-                (Place::String, _) => Place::Escape,
-                (Place::Escape, b'u') => Place::Unicode(0, 0),
-                (Place::Escape, b'n' | b'r' | b't' | b'b' | b'f') => self.add(b'\n'.into()),
-                (Place::Escape, _) => self.add(byte.into()),
-                (Place::Unicode(count, value), _) => {
-                    let value = value << 4 | char::from(byte).to_digit(16).unwrap_or(0);
-                    if count == 3 {
-                        self.add(value)
+                (Place::String, _) => Place::Escape([byte; 6], 1),
+                (Place::Escape(mut bytes, length), _) => {
+                    bytes[usize::from(length)] = byte;
+                    if let Some((character, _)) = unescape(&bytes[..=usize::from(length)]) {
+                        self.add_character(character);
+                        Place::String
                     } else {
-                        Place::Unicode(count + 1, value)
+                        Place::Escape(bytes, length + 1)
                     }
                 }
                 (_, b'"') => {
-                    self.text.is_prompt = self.is_text && !self.is_response;
+                    self.text.weight.is_prompt = self.is_text && !self.is_response;
                     Place::String
                 }
                 (Place::Number, b'0'..=b'9' | b'.') => Place::Number,
@@ -324,10 +196,72 @@ impl Estimator {
         }
     }
 
-    fn add(&mut self, character: u32) -> Place {
-        self.text.extend_start(&character.to_le_bytes()[..2]);
-        self.text.add(character);
-        Place::String
+    /// Reads up to the end of a string, or to an incomplete escape. Returns the number of bytes.
+    fn read_characters(&mut self, data: &[u8]) -> usize {
+        let mut rest = data;
+        loop {
+            match rest.first() {
+                None | Some(b'"' | b'\n') => break,
+                Some(b'\\') => {
+                    let Some((character, length)) = unescape(rest) else {
+                        break;
+                    };
+                    self.add_character(character);
+                    rest = &rest[length..];
+                }
+                Some(_) => {
+                    let plain;
+                    (plain, rest) = rest
+                        .split_at(memchr::memchr3(b'"', b'\\', b'\n', rest).unwrap_or(rest.len()));
+                    self.text.extend_end(plain);
+                    if self.is_response && self.is_text {
+                        self.text.extend_start(plain);
+                    }
+                    if !self.is_response || self.is_text {
+                        self.text.weight.add(plain);
+                    }
+                }
+            }
+        }
+        data.len() - rest.len()
+    }
+
+    fn add_character(&mut self, character: u16) {
+        if self.is_response {
+            self.text.extend_start(&character.to_le_bytes());
+        }
+        self.text.end = self.text.end << 8 | u64::from(character.min(0xff));
+        self.text.weight.add_character(character);
+    }
+
+    /// Reads a block that continues a number, if it has only lists of numbers. Returns the number of bytes.
+    fn read_numbers(&mut self, block: &Block) -> usize {
+        let count = |wanted: u8| {
+            block
+                .iter()
+                .map(|byte| u8::from(*byte == wanted))
+                .sum::<u8>()
+        };
+        let has_others = block.iter().fold(false, |any, byte| {
+            any | (*byte == b'"') | (*byte == b'{') | (*byte == b'}')
+        });
+        if has_others {
+            return 0;
+        }
+        let depth = self.depth.saturating_add(count(b'[').into());
+        let Some(depth @ 1..) = depth.checked_sub(count(b']').into()) else {
+            return 0;
+        };
+        let numeric = mask(block, |byte| byte.is_ascii_digit() | (byte == b'.'));
+        if !self.is_response {
+            self.weight += TOKEN * u64::from((numeric & !(numeric << 1 | 1)).count_ones());
+        }
+        if numeric >> (BLOCK - 1) == 0 {
+            self.place = Place::Outside;
+        }
+        self.depth = depth;
+        self.is_text = false;
+        BLOCK
     }
 
     fn end_string(&mut self) -> Place {
@@ -463,7 +397,21 @@ mod tests {
             prop_assert!((generated * 9 / 10..=generated).contains(&counted), "{counted} for {generated}");
         }
 
-        /// A prompt has a loop of its own. Under another key, short words have the same weights.
+        #[test]
+        fn each_token_id_counts_once(lists in prop::collection::vec(prop::collection::vec(0..200_000_u32, 0..80), 0..9), is_pretty: bool) {
+            let body = json!({"input": lists});
+            let body = if is_pretty { format!("{body:#}") } else { body.to_string() };
+            prop_assert_eq!(estimate(Estimator::of_request(), &body), 1 + lists.concat().len() as u64);
+        }
+
+        #[test]
+        fn escapes_do_not_change_an_estimate(text in "([a-z ]{0,20}|[^\u{10000}-\u{10ffff}]{0,3}){1,20}", frame in 1..200_usize) {
+            let escaped = String::from_iter(text.encode_utf16().map(|unit| format!("\\u{unit:04x}")));
+            let mut estimator = Estimator::of_request();
+            format!(r#"{{"text":"{escaped}"}}"#).as_bytes().chunks(frame).for_each(|part| estimator.observe(part));
+            prop_assert_eq!(estimator.tokens(), estimate(Estimator::of_request(), &json!({"text": text}).to_string()));
+        }
+
         #[test]
         fn a_prompt_counts_like_other_text(words in prop::collection::vec(".{0,12}", 0..40)) {
             let [prompt, other] = ["text", "name"].map(|key| json!({key: words.join(" ")}).to_string());

@@ -20,6 +20,7 @@ mod repeats;
 mod route;
 mod table;
 mod tokens;
+mod weight;
 
 pub use access::{is_normal as is_normal_target, loads_model};
 pub use changes::{ChangeFields, UNLOAD_BYTES_MAX, read as read_change, upload_path};
