@@ -31,7 +31,7 @@ pub struct Fields {
     pub has_uploads: bool,
     /// Only read from requests that may change a model.
     pub change: ChangeFields,
-    /// Only read from chat requests.
+    /// Only read from requests that generate text.
     pub prompt: Option<Prompt>,
     /// Whether the fields are reliable.
     pub reading: Reading,
@@ -74,7 +74,7 @@ impl Fields {
 }
 
 /// The fields of a body. Any content type but a multipart form is read as JSON, because `curl -d` sends a wrong one.
-pub fn in_body(content_type: &str, body: &[u8], is_chat: bool) -> Fields {
+pub fn in_body(content_type: &str, body: &[u8], has_prompt: bool) -> Fields {
     let essence = content_type.split(';').next().unwrap_or_default().trim();
     let fields = if essence.eq_ignore_ascii_case("multipart/form-data") {
         let model = multipart::only_field(content_type, body, FIELD);
@@ -96,7 +96,7 @@ pub fn in_body(content_type: &str, body: &[u8], is_chat: bool) -> Fields {
             name.len() < pair.len() && percent_encoding::percent_decode(name).eq(FIELD.bytes())
         };
         // Messages that can't be read are left for the worker to reject.
-        let with_prompt = is_chat.then(|| in_json(body, Some(PromptReader::default())));
+        let with_prompt = has_prompt.then(|| in_json(body, Some(PromptReader::default())));
         let mut fields = with_prompt.flatten().or_else(|| in_json(body, None));
         if let Some(fields) = &mut fields {
             fields.has_form_model = is_form && body.split(|byte| *byte == b'&').any(is_field);

@@ -10,7 +10,7 @@ const SIZES: [usize; 4] = [8 << 10, 16 << 10, 32 << 10, 64 << 10];
 /// The interval at which a hash is kept, in bytes. A prefix that ends in the messages is rounded up by less than this.
 const STEP: usize = 2 << 10;
 
-const HASHED_MAX: usize = SIZES[SIZES.len() - 1];
+pub(super) const HASHED_MAX: usize = SIZES[SIZES.len() - 1];
 
 /// Hashes the start of a sequence of texts.
 #[derive(Debug, Default)]
@@ -85,6 +85,14 @@ mod tests {
             r#"{"messages":[{"role":"user","content":[{"type":"text","text":"DOC"},{"type":"text","text":"ASK"}]}]}"#,
             r#"{"messages":[{"role":"user","content":"ASK"}],"system":[{"text":"x-anthropic-billing-header: cch=ASK;"},{"text":"DOC"}]}"#,
             r#"{"input":"DOC ASK","instructions":"Be brief."}"#,
+            r#"{"prompt":"DOC ASK"}"#,
+            r#"{"prompt": [ "DOC ASK", "ASK" ]}"#,
+            r#"{"prompt":"ASK","system":"DOC"}"#,
+            r#"{"text":["DOC ASK"]}"#,
+            r#"{"instances":[{"text":"DOC ASK"}]}"#,
+            r#"{"messages":[[{"content":"DOC ASK"}],[{"content":"ASK"}]]}"#,
+            r#"{"input_prefix":"DOC ASK","input_suffix":"ASK"}"#,
+            r#"{"input_prefix":"ASK","input_extra":[{"filename":"a.rs","text":"DOC"}]}"#,
         ] {
             for (kib, expected) in [(7, 0), (9, 8), (31, 16), (60, 32), (300, 64)] {
                 let body = |first: &str, ask: &str| {
@@ -99,6 +107,33 @@ mod tests {
                     "{kib} KiB in {template}"
                 );
                 assert_eq!(shared_kib([body("a", "why"), body("b", "why")]), 0);
+            }
+        }
+    }
+
+    #[test]
+    fn c_any_14_token_id_counts_as_four_bytes_in_any_spacing() {
+        for template in [
+            r#"{"prompt":[IDS]}"#,
+            r#"{"prompt":[ [IDS],[1,2] ]}"#,
+            r#"{"input_ids":[IDS]}"#,
+            r#"{"token_ids":[IDS]}"#,
+            r#"{"prompt":"Go on.","context":[IDS]}"#,
+        ] {
+            for (count, expected) in [(2_000, 0), (2_100, 8), (9_000, 32), (90_000, 64)] {
+                let body = |first: u32, last: u32, separator| {
+                    let ids = (first..first + count).chain(last..last + 500);
+                    template.replace(
+                        "IDS",
+                        &Vec::from_iter(ids.map(|id| id.to_string())).join(separator),
+                    )
+                };
+                assert_eq!(
+                    shared_kib([body(1, 7, ","), body(1, 8, " ,\n ")]),
+                    expected,
+                    "{count} in {template}"
+                );
+                assert_eq!(shared_kib([body(1, 7, ","), body(2, 7, ",")]), 0);
             }
         }
     }

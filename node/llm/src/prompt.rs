@@ -1,11 +1,12 @@
-//! Identifies the conversation of a chat request, by the texts before the model's first output (C-ANY-9). Pure.
+//! Identifies the conversation of a chat request, by the texts before the model's first output (C-ANY-9), and the beginning of a
+//! completion's prompt (C-ANY-14). Pure.
 //!
-//! It reads the fields of OpenAI's Chat and Responses APIs, Anthropic's Messages and Ollama's chat, during [`super::fields`]'s pass
+//! It reads the fields of OpenAI's Chat and Responses APIs, Anthropic's Messages, and the servers' own routes, during [`super::fields`]'s pass
 //! over the body. Texts are hashed as they are encoded, so none is copied. Other fields are left out, because clients move marks
 //! such as `cache_control` between turns.
 
 use super::nesting::closing_quote;
-use super::prefix::{PrefixHasher, Prefixes};
+use super::prefix::{HASHED_MAX, PrefixHasher, Prefixes};
 use crc32c::crc32c_append;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
@@ -25,6 +26,8 @@ pub struct Prompt {
     pub cache_key: Option<u32>,
     /// The request has earlier output of the model, so it is not a first turn.
     pub has_output: bool,
+    /// The request has a prompt in place of messages, so it is part of no conversation.
+    pub is_completion: bool,
     /// The size of the request's body.
     pub bytes: u32,
 }
@@ -36,6 +39,10 @@ pub(crate) struct PromptReader {
     messages: Texts,
     cache_key: Option<u32>,
     has_output: bool,
+    has_messages: bool,
+    /// These count only without messages: beside those, they may differ in each turn.
+    context: Option<Texts>,
+    prompt: Option<Texts>,
 }
 
 /// The hashes of a sequence of texts.
@@ -50,20 +57,23 @@ struct Texts {
 pub(crate) enum Field {
     System(Shape),
     Messages(Shape),
+    /// The text or the token ids to complete, or a batch of them.
+    Prompt(Shape),
+    /// The token ids that precede the prompt.
+    Context(Shape),
     CacheKey,
     Content(Shape),
     Role,
     Type,
-    /// With the offset of its value in the body.
-    Text(usize),
+    Text(Shape),
     Other,
 }
 
+/// The type of a value, with its offset in the body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
-    /// With the offset of its opening quote in the body.
     String(usize),
-    Array,
+    Array(usize),
 }
 
 impl Field {
@@ -72,16 +82,22 @@ impl Field {
         let shape = || Shape::after(body, name);
         let string = || match shape()? {
             Shape::String(at) => Some(at),
-            Shape::Array => None,
+            Shape::Array(_) => None,
         };
         let field = match name {
-            "system" | "instructions" => shape().map(Field::System),
+            "system" | "instructions" | "system_prompt" | "input_extra" => {
+                shape().map(Field::System)
+            }
             "messages" | "input" => shape().map(Field::Messages),
+            "prompt" | "input_ids" | "token_ids" | "inputs" | "instances" | "input_prefix" => {
+                shape().map(Field::Prompt)
+            }
+            "context" => shape().map(Field::Context),
             "content" => shape().map(Field::Content),
             "prompt_cache_key" => string().and(Some(Field::CacheKey)),
             "role" => string().and(Some(Field::Role)),
             "type" => string().and(Some(Field::Type)),
-            "text" => string().map(Field::Text),
+            "text" => shape().map(Field::Text),
             _ => None,
         };
         field.unwrap_or(Field::Other)
@@ -97,7 +113,7 @@ impl Shape {
         let value = colon.strip_prefix(b":")?.trim_ascii_start();
         match value.first()? {
             b'"' => Some(Shape::String(body.len() - value.len())),
-            b'[' => Some(Shape::Array),
+            b'[' => Some(Shape::Array(body.len() - value.len())),
             _ => None,
         }
     }
@@ -115,12 +131,20 @@ impl Prompt {
 impl PromptReader {
     /// `bytes` is the size of the request's body.
     pub(crate) fn finish(self, bytes: usize) -> Prompt {
+        let prompt = self.prompt.filter(|_| !self.has_messages);
+        let is_completion = prompt.is_some();
+        let system = self
+            .context
+            .filter(|_| is_completion)
+            .unwrap_or(self.system);
+        let messages = prompt.unwrap_or(self.messages);
         Prompt {
-            system: self.system.samples,
-            messages: self.messages.samples,
-            prefixes: Prefixes::new(&self.system.prefixes, &self.messages.prefixes),
+            system: system.samples,
+            messages: messages.samples,
+            prefixes: Prefixes::new(&system.prefixes, &messages.prefixes),
             cache_key: self.cache_key,
             has_output: self.has_output,
+            is_completion,
             bytes: bytes as u32,
         }
     }
@@ -132,10 +156,19 @@ impl PromptReader {
         field: Field,
         from: &mut A,
     ) -> Result<(), A::Error> {
+        self.has_messages |= matches!(field, Field::Messages(_));
         match field {
+            Field::Prompt(shape) | Field::Text(shape) => self
+                .prompt
+                .get_or_insert_default()
+                .add_first_prompt(body, shape, from)?,
+            Field::Context(shape) => self
+                .context
+                .get_or_insert_default()
+                .add_first_prompt(body, shape, from)?,
             Field::System(shape) => self.system.add_content(body, shape, from)?,
             Field::Messages(Shape::String(at)) => self.messages.add(&body[at..], from)?,
-            Field::Messages(Shape::Array) => from.next_value_seed(Any(Messages(body, self)))?,
+            Field::Messages(Shape::Array(_)) => from.next_value_seed(Any(Messages(body, self)))?,
             Field::CacheKey => {
                 let key: &RawValue = from.next_value()?;
                 self.cache_key = (key.get() != "\"\"").then(|| add_sample(0, key.get().as_bytes()));
@@ -178,9 +211,35 @@ impl Texts {
         if text.starts_with(b"\"x-anthropic-billing-header:") {
             text = memchr::memmem::find(text, b"\\n").map_or(&[], |end| &text[end + 2..]);
         }
-        self.samples = add_sample(self.samples, text);
-        self.prefixes.add(text);
+        self.add_bytes(text);
         Ok(())
+    }
+
+    fn add_bytes(&mut self, bytes: &[u8]) {
+        self.samples = add_sample(self.samples, bytes);
+        self.prefixes.add(bytes);
+    }
+
+    /// Adds the next value: a text, token ids, or the first of a list of those.
+    fn add_first_prompt<'de, A: MapAccess<'de>>(
+        &mut self,
+        body: &'de [u8],
+        shape: Shape,
+        from: &mut A,
+    ) -> Result<(), A::Error> {
+        let (Shape::String(at) | Shape::Array(at)) = shape;
+        let mut first = &body[at..];
+        while let Some(inner) = first.strip_prefix(b"[") {
+            first = inner.trim_ascii_start();
+        }
+        match first.first() {
+            Some(b'"') => self.add(first, from),
+            Some(b'{') => self.add_content(body, shape, from),
+            _ => {
+                self.add_bytes(token_ids(first).as_flattened());
+                from.next_value::<IgnoredAny>().map(drop)
+            }
+        }
     }
 
     /// Adds the next value: a text, or parts that may have one.
@@ -192,9 +251,30 @@ impl Texts {
     ) -> Result<(), A::Error> {
         match shape {
             Shape::String(at) => self.add(&body[at..], from),
-            Shape::Array => from.next_value_seed(Any(Parts(body, self))),
+            Shape::Array(_) => from.next_value_seed(Any(Parts(body, self))),
         }
     }
+}
+
+/// The first ids in the rest of a JSON list. Each has four bytes, which is about the size of a token's text.
+fn token_ids(list: &[u8]) -> Vec<[u8; 4]> {
+    let mut ids = Vec::new();
+    let mut id = None::<u32>;
+    for byte in list {
+        if byte.is_ascii_digit() {
+            id = Some(
+                id.unwrap_or(0)
+                    .wrapping_mul(10)
+                    .wrapping_add((byte - b'0').into()),
+            );
+            continue;
+        }
+        ids.extend(id.take().map(u32::to_le_bytes));
+        if ids.len() == HASHED_MAX / 4 || *byte != b',' && !byte.is_ascii_whitespace() {
+            break;
+        }
+    }
+    ids
 }
 
 /// The length of the valid JSON string that `json` begins with, including its quotes. A `RawValue` has that too, but parses the string
@@ -306,7 +386,7 @@ impl<'de> Visitor<'de> for Parts<'de, '_> {
         let Parts(body, texts) = self;
         while let Some(field) = fields.next_key_seed(Text(|name: &str| Field::of(body, name)))? {
             match field {
-                Field::Text(at) => texts.add(&body[at..], &mut fields)?,
+                Field::Text(Shape::String(at)) => texts.add(&body[at..], &mut fields)?,
                 _ => drop(fields.next_value::<IgnoredAny>()?),
             }
         }
@@ -344,6 +424,10 @@ mod tests {
                 r#"{"system":[{"text":"x-anthropic-billing-header: cch=1;"},{"text":"S"}],"messages":[{"role":"user","content":"Q"}]}"#,
                 r#"{"system":[{"text":"x-anthropic-billing-header: cch=22;"},{"text":"S"}],
                     "messages":[{"role":"user","content":"Q"},{"role":"assistant","content":"A"}]}"#,
+            ),
+            (
+                r#"{"context":"one","prompt":"one","messages":[{"role":"user","content":"Q"}]}"#,
+                r#"{"context":"two","prompt":"two","messages":[{"role":"user","content":"Q"},{"role":"assistant"}]}"#,
             ),
             (
                 r#"{"instructions":"S","input":"Q"}"#,

@@ -173,17 +173,34 @@ impl<'a> Route<'a> {
 
     /// Whether its body may be a conversation, also below a prefix or on a route without a row.
     pub fn has_conversation(self) -> bool {
-        let ends = [
+        self.is_post_ending_with(&[
             "/chat/completions",
             "/responses",
             "/messages",
             "/chat",
             "/invocations",
+        ])
+    }
+
+    /// Whether its body may be a conversation, or another prompt for which a model generates text.
+    pub fn has_prompt(self) -> bool {
+        let ends = [
+            "/completions",
+            "/completion",
+            "/generate",
+            "/generate_stream",
+            "/vertex_generate",
+            "/completions/batch",
+            "/infill",
+            "/responses/compact",
         ];
-        self.request.method == Method::POST
-            && ends
-                .iter()
-                .any(|end| self.request.uri.path().ends_with(end))
+        self.has_conversation()
+            || self.is_post_ending_with(&ends) && !self.is_post_ending_with(&["/audio/generate"])
+    }
+
+    fn is_post_ending_with(self, ends: &[&str]) -> bool {
+        let path = self.request.uri.path();
+        self.request.method == Method::POST && ends.iter().any(|end| path.ends_with(end))
     }
 
     /// Whether the request only reads, or deletes a stored object.

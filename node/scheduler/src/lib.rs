@@ -11,6 +11,6 @@ pub use admission::route::draw;
 pub use admission::{CallRequest, Eligible, Limiter, WaitLimits};
 pub use balance::rank::score;
 pub use balance::{
-    Assignment, Balance, Balancer, CarriedSlot, Conversation, LaterTurn, Preference,
+    Assignment, Balance, Balancer, CarriedSlot, Conversation, Preference, PromptKind,
 };
 pub use session::{Mobility, Relation, SessionHandle, SessionService, Sessions, SpeculativeStream};

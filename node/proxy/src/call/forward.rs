@@ -560,7 +560,11 @@ impl<J: SessionService> Forwarder<'_, '_, J> {
             reads_tokens,
             reads_model: !prepared.has_model,
             metering: is_metered.then(|| {
-                match (self.call.route.may_run_model(), prepared.is_later_turn) {
+                let route = self.call.route;
+                match (
+                    route.may_run_model(),
+                    prepared.is_later_turn && route.has_conversation(),
+                ) {
                     (false, _) => Metering::Free,
                     (true, false) => Metering::Estimate,
                     (true, true) => Metering::LaterTurn,

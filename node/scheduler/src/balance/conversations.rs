@@ -7,6 +7,7 @@ use super::rank::{Cached, Order, mix};
 use pontoon_llm::Prefixes;
 use pontoon_proto::id::WorkerId;
 use std::collections::BTreeMap;
+use std::num::NonZero;
 
 /// A history of this many bytes is worth waiting behind one more call.
 const BYTES_PER_CALL: u32 = 16 << 10;
@@ -18,26 +19,31 @@ fn slack_for(cached_bytes: u32) -> u32 {
     (cached_bytes / BYTES_PER_CALL).min(SLACK_MAX)
 }
 
-/// The conversation of a call.
+/// The conversation of a call. A completion is treated like a first turn that has no second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Conversation {
     /// The same at all nodes, and different for each user.
     pub(super) key: u64,
-    /// The number of calls by which its worker may be busier than the least busy one.
-    slack: u32,
     /// The hash of its user and its model.
     scope: u64,
     prefixes: Prefixes,
-    is_first_turn: bool,
+    kind: PromptKind,
 }
 
-/// A request that has earlier output of the model.
-#[derive(Clone, Copy, Debug)]
-pub struct LaterTurn {
-    /// The size of its prompt.
-    pub bytes: u32,
-    /// Whether the client has named the conversation.
-    pub has_cache_key: bool,
+/// The place of a request in its conversation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PromptKind {
+    /// A chat without output of the model.
+    FirstTurn,
+    /// A chat with earlier output of the model.
+    LaterTurn {
+        /// The size of its prompt.
+        bytes: u32,
+        /// Whether the client has named the conversation.
+        has_cache_key: bool,
+    },
+    /// A prompt without messages.
+    Completion,
 }
 
 impl Conversation {
@@ -45,7 +51,7 @@ impl Conversation {
     pub fn new(
         (tenant, owner): User,
         [model, start]: [u32; 2],
-        turn: Option<LaterTurn>,
+        kind: PromptKind,
         prefixes: Prefixes,
     ) -> Self {
         let user = tenant.0.as_u128() ^ u128::from_be_bytes(owner.0);
@@ -55,11 +61,23 @@ impl Conversation {
             key: mix(scope ^ u64::from(start)),
             scope,
             prefixes,
-            is_first_turn: turn.is_none(),
-            slack: turn.map_or(0, |turn| {
-                slack_for(turn.bytes).max(turn.has_cache_key.into())
-            }),
+            kind,
         }
+    }
+
+    /// The number of calls by which its worker may be busier than the least busy one.
+    fn slack(self) -> u32 {
+        match self.kind {
+            PromptKind::LaterTurn {
+                bytes,
+                has_cache_key,
+            } => slack_for(bytes).max(has_cache_key.into()),
+            PromptKind::FirstTurn | PromptKind::Completion => 0,
+        }
+    }
+
+    fn is_completion(self) -> bool {
+        self.kind == PromptKind::Completion
     }
 
     /// The size and the key of each prefix, the longest first.
@@ -73,13 +91,23 @@ impl Conversation {
     }
 }
 
+/// A call that [`Conversations`] counts as in flight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Begun {
+    /// The key of its conversation, or those of a completion's prefixes.
+    keys: [Option<NonZero<u64>>; 4],
+    /// Its worker is one that was remembered for it.
+    pub(super) is_remembered: bool,
+}
+
 /// The conversations of one version.
 #[derive(Debug, Default)]
 pub(super) struct Conversations {
     workers: FairCache<u64, WorkerId>,
-    /// The key of each prefix, with each worker that has received it.
-    prefixes: FairCache<(u64, WorkerId), ()>,
-    /// The number of calls in flight for each key.
+    /// The key of each prefix, with each worker that has received it. Chats have the first map and completions the second, so
+    /// that a batch job displaces no chat.
+    prefixes: [FairCache<(u64, WorkerId), ()>; 2],
+    /// The number of calls in flight for each key of a conversation, or of a completion's prefix.
     in_flight: BTreeMap<u64, usize>,
 }
 
@@ -90,15 +118,15 @@ impl Conversations {
         conversation: Conversation,
         open: impl Iterator<Item = WorkerId> + Clone,
     ) -> Order {
-        let Conversation { key, slack, .. } = conversation;
+        let key = conversation.key;
         Order::Conversation {
             key,
-            last: self.worker(key),
+            last: self.workers.get(key),
             // Concurrent calls with one key are not turns of one conversation, and would all queue at its worker.
             slack: if self.in_flight.contains_key(&key) {
                 0
             } else {
-                slack
+                conversation.slack()
             },
             cached: self.longest_match(conversation, open).unwrap_or_default(),
         }
@@ -110,45 +138,72 @@ impl Conversations {
         conversation: Conversation,
         open: impl Iterator<Item = WorkerId> + Clone,
     ) -> Option<Cached> {
-        let mut keys = conversation
-            .prefix_keys()
-            .filter(|_| conversation.is_first_turn);
-        keys.find_map(|(bytes, key)| {
+        if matches!(conversation.kind, PromptKind::LaterTurn { .. }) {
+            return None;
+        }
+        conversation.prefix_keys().find_map(|(bytes, key)| {
             let workers = Vec::from_iter(
                 open.clone()
-                    .filter(|id| self.prefixes.get((key, *id)).is_some()),
+                    .filter(|id| self.has_prefix(conversation, key, *id)),
             );
-            (!workers.is_empty()).then(|| Cached {
-                workers,
-                slack: slack_for(bytes),
-            })
+            // Concurrent completions with one prefix are a batch, which finishes sooner if each worker reads that prefix once.
+            let slack = if self.in_flight.contains_key(&key) {
+                0
+            } else {
+                slack_for(bytes)
+            };
+            (!workers.is_empty()).then_some(Cached { workers, slack })
         })
     }
 
-    pub(super) fn worker(&self, key: u64) -> Option<WorkerId> {
-        self.workers.get(key)
+    fn has_prefix(&self, conversation: Conversation, key: u64, worker: WorkerId) -> bool {
+        self.prefixes[usize::from(conversation.is_completion())]
+            .get((key, worker))
+            .is_some()
     }
 
-    pub(super) fn begin(&mut self, key: u64) {
-        *self.in_flight.entry(key).or_default() += 1;
-    }
-
-    pub(super) fn end(&mut self, key: u64) {
-        decrement(&mut self.in_flight, key);
-    }
-
-    pub(super) fn remember(&mut self, user: User, key: u64, worker: WorkerId) {
-        self.workers.insert(user, key, worker);
-    }
-
-    pub(super) fn remember_prefixes(
+    /// Records a call. `is_forced` is whether it has preferred another worker.
+    pub(super) fn begin(
         &mut self,
         user: User,
         conversation: Conversation,
         worker: WorkerId,
-    ) {
-        for (_, key) in conversation.prefix_keys() {
-            self.prefixes.insert(user, (key, worker), ());
+        is_forced: bool,
+    ) -> Begun {
+        let prefix_keys = || conversation.prefix_keys().map(|(_, key)| key);
+        let mut keys = [None; 4];
+        let is_remembered = if conversation.is_completion() {
+            keys.iter_mut()
+                .zip(prefix_keys())
+                .for_each(|(place, key)| *place = NonZero::new(key));
+            prefix_keys().any(|key| self.has_prefix(conversation, key, worker))
+        } else {
+            keys[0] = NonZero::new(conversation.key);
+            let last = self.workers.get(conversation.key);
+            if !is_forced {
+                self.workers.insert(user, conversation.key, worker);
+            }
+            last == Some(worker)
+        };
+        for key in prefix_keys() {
+            self.prefixes[usize::from(conversation.is_completion())].insert(
+                user,
+                (key, worker),
+                (),
+            );
+        }
+        for key in keys.into_iter().flatten() {
+            *self.in_flight.entry(key.get()).or_default() += 1;
+        }
+        Begun {
+            keys,
+            is_remembered,
+        }
+    }
+
+    pub(super) fn end(&mut self, call: Begun) {
+        for key in call.keys.into_iter().flatten() {
+            decrement(&mut self.in_flight, key.get());
         }
     }
 }
@@ -165,12 +220,12 @@ mod tests {
         let slack = |kib: u32, has_cache_key| {
             of(
                 1,
-                Some(LaterTurn {
+                PromptKind::LaterTurn {
                     bytes: kib << 10,
                     has_cache_key,
-                }),
+                },
             )
-            .slack
+            .slack()
         };
         assert_eq!(
             [
@@ -178,10 +233,13 @@ mod tests {
                 slack(1, true),
                 slack(32, false),
                 slack(999, true),
-                of(1, None).slack
+                of(1, PromptKind::FirstTurn).slack()
             ],
             [0, 1, 2, 3, 0]
         );
-        assert_ne!(of(1, None).key, of(2, None).key);
+        assert_ne!(
+            of(1, PromptKind::FirstTurn).key,
+            of(2, PromptKind::FirstTurn).key
+        );
     }
 }

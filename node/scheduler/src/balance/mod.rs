@@ -25,7 +25,7 @@ mod workers;
 pub use assignment::{Assignment, Balance};
 pub use carried::CarriedSlot;
 pub use choice::Preference;
-pub use conversations::{Conversation, LaterTurn};
+pub use conversations::{Conversation, PromptKind};
 
 use crate::admission::Limiter;
 use parking_lot::Mutex;

@@ -226,13 +226,7 @@ impl<T> Pool<T> {
         if let Some(conversation) = need.preference.conversation
             && self.has_several_workers()
         {
-            let key = conversation.key;
-            credit.conversation = Some((key, self.conversations.worker(key) == Some(id)));
-            self.conversations.begin(key);
-            self.conversations.remember_prefixes(user, conversation, id);
-            if !is_forced {
-                self.conversations.remember(user, key, id);
-            }
+            credit.conversation = Some(self.conversations.begin(user, conversation, id, is_forced));
         }
         Some(credit)
     }
@@ -251,7 +245,7 @@ impl<T> Pool<T> {
         credit.user.inspect(|user| self.shares.give_back(*user));
         credit
             .conversation
-            .inspect(|(key, _)| self.conversations.end(*key));
+            .inspect(|call| self.conversations.end(*call));
         let has_waiting = self.has_waiting();
         let worker = self.workers.get_mut(&credit.worker);
         worker.is_some_and(|worker| worker.give_back(credit, has_waiting, now))

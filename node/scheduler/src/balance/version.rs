@@ -251,9 +251,7 @@ impl Slot {
     }
 
     pub(super) fn is_remembered(&self) -> Option<bool> {
-        self.credit
-            .conversation
-            .map(|(_, is_remembered)| is_remembered)
+        self.credit.conversation.map(|call| call.is_remembered)
     }
 
     /// A stream to the worker. Fails if no tunnel came up, or the credit's lease has ended meanwhile.

@@ -61,8 +61,8 @@ pub(super) struct Credit {
     since: Instant,
     /// The user against whose limit it counts.
     pub(super) user: Option<User>,
-    /// The key of the call's conversation, and whether this is the worker that was remembered for it.
-    pub(super) conversation: Option<(u64, bool)>,
+    /// Set if the call has a prompt.
+    pub(super) conversation: Option<super::conversations::Begun>,
 }
 
 impl Credit {

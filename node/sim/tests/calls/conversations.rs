@@ -56,6 +56,48 @@ fn c_any_9_turns_reach_one_worker_through_any_node_in_each_api() {
     });
 }
 
+/// Proves C-OBJ-3.
+#[test]
+fn c_any_14_each_route_that_generates_finds_its_document_without_models() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let llm = fixture
+            .create("llm", &["--api", "openai", "--slots", "8"])
+            .await;
+        for name in ["a", "b", "c"] {
+            Llm::attach(&fixture, &llm, name, &[]).await;
+        }
+        sim.advance(secs(2)).await;
+        let connection = fixture.http(0).await;
+        let mut used = BTreeSet::new();
+        let apis = [
+            ("/v1/completions", r#"{"prompt":"DOC"}"#),
+            ("/v1/completions", r#"{"prompt":[[DOC],[1]]}"#),
+            ("/api/generate", r#"{"prompt":"DOC"}"#),
+            ("/generate", r#"{"input_ids":[DOC]}"#),
+            ("/infill", r#"{"input_prefix":"DOC"}"#),
+            ("/chat/completions", r#"{"messages":[{"content":"DOC"}]}"#),
+        ];
+        for (document, (path, template)) in apis.into_iter().enumerate() {
+            let mut workers = BTreeSet::new();
+            for question in 0..6 {
+                let prompt = format!("{}{question}", format!("{document}, ").repeat(3_000));
+                let reply = connection
+                    .post(
+                        path,
+                        &llm.headers(&[("content-type", "application/json")]),
+                        template.replace("DOC", &prompt),
+                    )
+                    .await;
+                workers.insert(text(&reply.json()["worker"]).to_owned());
+            }
+            assert_eq!(workers.len(), 1, "{path}: {workers:?}");
+            used.extend(workers);
+        }
+        assert!(used.len() > 1);
+    });
+}
+
 /// Proves C-SCH-2b.
 #[test]
 fn c_any_10_open_takes_a_spare_after_unused_slots_and_before_any_preemption() {

@@ -15,7 +15,7 @@ use pontoon_net::random;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{SESSION_OPTIONAL, Wanted};
 use pontoon_proto::id::{RequestId, VersionId, WorkerId};
-use pontoon_scheduler::{CallRequest, Conversation, LaterTurn, Preference, SessionService};
+use pontoon_scheduler::{CallRequest, Conversation, Preference, PromptKind, SessionService};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -162,21 +162,32 @@ fn preference<J: SessionService>(
     let prompt = body.fields().and_then(|fields| fields.prompt);
     let conversation = prompt.and_then(|prompt| {
         let hashes = [model.unwrap_or_default(), prompt.hash()?];
-        let turn = prompt.has_output.then_some(LaterTurn {
-            bytes: prompt.bytes,
-            has_cache_key: prompt.cache_key.is_some(),
-        });
+        let kind = if prompt.is_completion {
+            // A short prompt takes little time to read, so it spreads like any other call.
+            prompt.prefixes.longest_first().next()?;
+            PromptKind::Completion
+        } else if prompt.has_output {
+            PromptKind::LaterTurn {
+                bytes: prompt.bytes,
+                has_cache_key: prompt.cache_key.is_some(),
+            }
+        } else {
+            PromptKind::FirstTurn
+        };
         Some(Conversation::new(
             (request.tenant, request.owner),
             hashes,
-            turn,
+            kind,
             prompt.prefixes,
         ))
     });
+    // Without `--models`, a name in a completion may be an adapter's, which is cheap to load. Ollama's route always names a model.
+    let is_completion = prompt.is_some_and(|prompt| prompt.is_completion);
+    let may_load = request.model.is_some() || !is_completion || call.route.change().is_some();
     Preference {
         affinity: affinity(call, version),
         conversation,
-        model,
+        model: model.filter(|_| may_load),
     }
 }
 

@@ -71,12 +71,15 @@ pub(super) async fn read<J: SessionService>(
         let mut types = parts.headers.get_all(CONTENT_TYPE).iter();
         if types.all(|one| Some(one) == content_type.as_ref()) {
             let length = body.len();
-            let is_chat = call.route.has_conversation();
+            let has_prompt = call.route.has_prompt();
             let change = call.route.change().filter(|_| !is_compressed(parts));
             let parse = move || {
                 let content_type = content_type.as_ref().and_then(|value| value.to_str().ok());
-                let mut fields =
-                    pontoon_llm::fields_in_body(content_type.unwrap_or_default(), &body, is_chat);
+                let mut fields = pontoon_llm::fields_in_body(
+                    content_type.unwrap_or_default(),
+                    &body,
+                    has_prompt,
+                );
                 if let Some(change) = change.filter(|_| fields.reading == Reading::Complete) {
                     fields.change = pontoon_llm::read_change(change, &body);
                 }

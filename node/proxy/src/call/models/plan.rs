@@ -164,11 +164,29 @@ pub(super) fn needs_body(
     if route.change() == Some(ModelChange::Unload) && (1..=UNLOAD_BYTES_MAX).contains(&length()) {
         return Some(Limits::Stream);
     }
+    // Other servers use paths such as `/generate` for files, and for live audio.
+    let may_be_json = || {
+        let value = request
+            .headers
+            .get(http::header::CONTENT_TYPE)
+            .map_or(&[][..], |value| value.as_bytes());
+        match value
+            .split(|byte| *byte == b';')
+            .next()
+            .unwrap_or_default()
+            .trim_ascii()
+        {
+            b"application/json" => true,
+            // curl and `fetch` send these unless they are given a type.
+            b"" | b"application/x-www-form-urlencoded" | b"text/plain" => length() > 0,
+            _ => false,
+        }
+    };
+    let may_prefer_worker = matches!(subject, Subject::Conversation | Subject::InputFile)
+        || route.has_prompt() && may_be_json();
     // A budget must know whether it is a later turn.
-    let is_needed = is_limited && route.has_conversation()
-        || matches!(subject, Subject::Conversation | Subject::InputFile)
-            && has_body
-            && has_choice();
+    let is_needed =
+        is_limited && route.has_conversation() || may_prefer_worker && has_body && has_choice();
     (has_body && is_needed && !body::is_compressed(request) && length() <= BODY_MAX)
         .then_some(Limits::Stream)
 }
@@ -260,6 +278,53 @@ impl<'a> Facts<'a> {
             None if route.runs_nothing() && !has_body && !self.is_upgrade => Uses::Nothing,
             None if route.changes_object() && fields.reading == Reading::Complete => Uses::Nothing,
             None => Uses::Unknown,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pontoon_proto::head::Dialect;
+
+    #[test]
+    fn c_obj_3_files_and_live_audio_are_not_buffered_for_a_prompt() {
+        for (path, kind, length, is_buffered) in [
+            ("/generate", "application/json; charset=utf-8", 0, true),
+            (
+                "/api/v0/completions",
+                "application/x-www-form-urlencoded",
+                9,
+                true,
+            ),
+            ("/v1/chat/completions", "", 0, true),
+            ("/generate", "", 0, false),
+            ("/invocations", "audio/wav", 0, false),
+            ("/generate", "multipart/form-data; boundary=b", 9, false),
+            ("/v1/audio/generate", "application/json", 9, false),
+            ("/v1/embeddings", "application/json", 9, false),
+        ] {
+            let mut request = http::Request::post(path).header("content-type", kind);
+            if length > 0 {
+                request = request.header(CONTENT_LENGTH, length);
+            }
+            let (request, ()) = request.body(()).unwrap().into_parts();
+            let facts = Facts {
+                request: &request,
+                route: Route::of(&request, Dialect::Plain),
+                is_plain: true,
+                is_upgrade: false,
+                has_body: true,
+                fields: None,
+                mode: Mode::NoModels,
+                has_all_lists: false,
+            };
+            assert_eq!(
+                needs_body(facts, false, || true).is_some(),
+                is_buffered,
+                "{path} {kind}"
+            );
+            assert_eq!(needs_body(facts, false, || false), None);
         }
     }
 }

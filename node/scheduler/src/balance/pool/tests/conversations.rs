@@ -1,12 +1,12 @@
 //! Tests of the worker that a turn of a conversation gets (C-ANY-9).
 
 use super::*;
-use crate::balance::{Conversation, LaterTurn};
+use crate::balance::{Conversation, PromptKind};
 use pontoon_llm::{PrefixHasher, Prefixes};
 
 /// A call of a conversation, with the size of its history in KiB unless it is the first.
 fn turn(conversation: u32, kib: Option<u32>) -> Requirements {
-    let later = kib.map(|kib| LaterTurn {
+    let kind = kib.map_or(PromptKind::FirstTurn, |kib| PromptKind::LaterTurn {
         bytes: kib << 10,
         has_cache_key: false,
     });
@@ -14,7 +14,7 @@ fn turn(conversation: u32, kib: Option<u32>) -> Requirements {
         conversation: Some(Conversation::new(
             user(1, 1),
             [0, conversation],
-            later,
+            kind,
             Prefixes::default(),
         )),
         ..Preference::default()
@@ -128,7 +128,15 @@ fn c_any_9_turn_waits_for_a_credit_rather_than_load_its_model_elsewhere() {
 }
 
 /// The first turn of a user's question about a document, whose text is `kib` KiB of one byte.
-fn question(owner: u8, number: u32, (byte, kib): (u8, usize)) -> Requirements {
+fn question(owner: u8, number: u32, document: (u8, usize)) -> Requirements {
+    prompt(PromptKind::FirstTurn, owner, number, document)
+}
+
+fn completion(number: u32, document: (u8, usize)) -> Requirements {
+    prompt(PromptKind::Completion, 1, number, document)
+}
+
+fn prompt(kind: PromptKind, owner: u8, number: u32, (byte, kib): (u8, usize)) -> Requirements {
     let mut text = PrefixHasher::default();
     text.add(&vec![byte; kib << 10]);
     let prefixes = Prefixes::new(&text, &PrefixHasher::default());
@@ -136,7 +144,7 @@ fn question(owner: u8, number: u32, (byte, kib): (u8, usize)) -> Requirements {
     need.preference.conversation = Some(Conversation::new(
         user(1, owner),
         [0, number],
-        None,
+        kind,
         prefixes,
     ));
     need
@@ -185,4 +193,48 @@ fn c_any_14_longest_match_wins() {
     t.set_calls_elsewhere(short, 0);
     t.set_calls_elsewhere(1 - short, 2);
     assert_ne!(t.call(question(1, 2, (b'a', 64))), short);
+}
+
+#[test]
+fn c_any_14_completion_follows_its_prefix_but_concurrent_ones_spread() {
+    let mut t = idle_pool();
+    let first = t.call(completion(0, (b'a', 64)));
+    t.set_calls_elsewhere(first, 2);
+    assert_eq!(t.call(completion(1, (b'a', 64))), first);
+    t.set_calls_elsewhere(first, 0);
+    let workers = [2, 3, 4, 5].map(|number| t.take(completion(number, (b'a', 64))).unwrap().worker);
+    assert_eq!(workers[..2], [worker(first), worker(1 - first)]);
+    assert_ne!(workers[2], workers[3]);
+
+    let mut t = idle_pool();
+    let workers = [64, 40].map(|kib| t.take(completion(1, (b'a', kib))).unwrap().worker);
+    assert_ne!(workers[0], workers[1], "a part of the prompt is shared");
+}
+
+#[test]
+fn c_any_14_completions_displace_no_chat() {
+    let mut t = idle_pool();
+    let chat = t.call(turn(1, None));
+    let document = t.call(question(1, 2, (b'a', 64)));
+    let mut text = PrefixHasher::default();
+    text.add(&[0; 8 << 10]);
+    let prefixes = Prefixes::new(&text, &PrefixHasher::default());
+    for model in 1..20_000 {
+        let mut need = plain();
+        need.preference.conversation = Some(Conversation::new(
+            user(1, 1),
+            [model, 0],
+            PromptKind::Completion,
+            prefixes,
+        ));
+        t.call(need);
+    }
+    let credit = t.take(turn(1, Some(32))).unwrap();
+    assert_eq!(
+        (credit.worker, credit.conversation.unwrap().is_remembered),
+        (worker(chat), true)
+    );
+    t.give_back(credit);
+    t.set_calls_elsewhere(document, 2);
+    assert_eq!(t.call(question(1, 3, (b'a', 64))), document);
 }
