@@ -16,6 +16,9 @@ use tokio::time::Instant;
 /// The ledger sees a call's buffers in multiples of this size, so small messages never take its lock.
 pub const STEP: usize = 16 << 10;
 
+/// An account sees the changes of a buffer in multiples of this size, so a token or a frame of audio rarely takes its lock.
+const CHARGE_STEP: usize = 1 << 10;
+
 /// The memory of a call without its headers and buffers: its task, and its streams in the codecs.
 const CALL: usize = 20 << 10;
 
@@ -304,7 +307,7 @@ impl Account {
             account: Some(self.clone()),
             bytes: 0,
         };
-        charge.set(bytes);
+        charge.set_exactly(bytes);
         charge
     }
 
@@ -329,9 +332,14 @@ pub struct Charge {
 }
 
 impl Charge {
-    /// Updates the size.
+    /// Updates the size of a buffer that grows and shrinks. A call has only a few of those, so it is rounded down.
     #[inline]
     pub fn set(&mut self, bytes: usize) {
+        self.set_exactly(bytes / CHARGE_STEP * CHARGE_STEP);
+    }
+
+    #[inline]
+    fn set_exactly(&mut self, bytes: usize) {
         if bytes != self.bytes
             && let Some(account) = &self.account
         {

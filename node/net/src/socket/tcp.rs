@@ -291,6 +291,14 @@ impl TcpStream {
         Ok(())
     }
 
+    /// Pending only if a read would be.
+    pub(crate) fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self {
+            Self::Os(stream) => stream.poll_read_ready(cx),
+            Self::Simulated(_) => Poll::Ready(Ok(())),
+        }
+    }
+
     /// The address of this end.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {

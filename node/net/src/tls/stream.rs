@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsStream;
 use tonic::transport::server::Connected;
@@ -17,6 +17,8 @@ use tonic::transport::server::Connected;
 pub struct Stream {
     io: Io,
     caller: Caller,
+    /// The last read from TLS was pending, so only the socket can have more.
+    is_drained: bool,
 }
 
 #[derive(Debug)]
@@ -37,20 +39,22 @@ pub struct Caller {
 }
 
 impl Stream {
-    /// A plaintext connection.
-    pub fn clear(stream: TcpStream) -> Self {
+    fn new(io: Io) -> Self {
         Self {
-            io: Io::Clear(stream),
+            io,
             caller: Caller::default(),
+            is_drained: false,
         }
     }
 
+    /// A plaintext connection.
+    pub fn clear(stream: TcpStream) -> Self {
+        Self::new(Io::Clear(stream))
+    }
+
     /// A TLS connection after its handshake.
-    pub(super) fn tls(stream: TlsStream<TcpStream>) -> Self {
-        Self {
-            io: Io::Tls(Box::new(stream)),
-            caller: Caller::default(),
-        }
+    pub fn tls(stream: TlsStream<TcpStream>) -> Self {
+        Self::new(Io::Tls(Box::new(stream)))
     }
 
     /// A TLS connection from a node of this cluster, after its handshake.
@@ -59,20 +63,17 @@ impl Stream {
         let nodes = certificates
             .and_then(|certificates| Some(verify::nodes(certificates.first()?, cluster).into()));
         Self {
-            io: Io::Tls(Box::new(stream)),
             caller: Caller {
                 nodes,
                 address: None,
             },
+            ..Self::tls(stream)
         }
     }
 
     /// The byte stream inside a WebSocket.
     pub fn websocket(socket: WebSocket<Stream>) -> Self {
-        Self {
-            io: Io::WebSocket(Box::new(socket)),
-            caller: Caller::default(),
-        }
+        Self::new(Io::WebSocket(Box::new(socket)))
     }
 
     /// The TCP socket.
@@ -100,9 +101,18 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().io {
+        let this = self.get_mut();
+        match &mut this.io {
             Io::Clear(stream) => Pin::new(stream).poll_read(cx, buf),
-            Io::Tls(stream) => Pin::new(stream.as_mut()).poll_read(cx, buf),
+            Io::Tls(stream) => {
+                // Each chunk in one direction also polls the other, and rustls prepares its buffer even for a read that finds nothing.
+                if this.is_drained {
+                    ready!(stream.get_ref().0.poll_readable(cx))?;
+                }
+                let read = Pin::new(stream.as_mut()).poll_read(cx, buf);
+                this.is_drained = read.is_pending();
+                read
+            }
             Io::WebSocket(socket) => Pin::new(socket.as_mut()).poll_read(cx, buf),
         }
     }

@@ -9,12 +9,12 @@ use bytes::BytesMut;
 use pontoon_net::io::prefixed::{ByteStream, Prefixed};
 use pontoon_net::log::RepeatFilter;
 use pontoon_net::socket::{self, TcpStream, TcpTimeouts};
+use pontoon_net::tls;
 use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_proto::proxy_header::{self, Parsed};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
-use tokio_rustls::server::TlsStream;
 
 /// The read size during protocol detection. It fits the headers of most HTTP/1.1 requests.
 const FIRST_READ: usize = 1024;
@@ -48,9 +48,9 @@ impl ClientStream for Prefixed<TcpStream> {
     }
 }
 
-impl ClientStream for Prefixed<TlsStream<TcpStream>> {
+impl ClientStream for Prefixed<tls::Stream> {
     fn socket(&self) -> Option<&TcpStream> {
-        Some(self.get_ref().get_ref().0)
+        Some(self.get_ref().socket())
     }
 }
 
@@ -128,6 +128,7 @@ impl Acceptor {
             }
         };
         socket::detect_dead_peer(stream.get_ref().0, vanished_within(protocol));
+        let stream = tls::Stream::tls(stream.into());
         Ok(Accepted {
             stream: Box::new(Prefixed::new(read.freeze(), stream)),
             origin,

@@ -192,11 +192,13 @@ async fn run<J: SessionService>(
             if let Poll::Ready(result) = serving.as_mut().poll(task) {
                 return Poll::Ready(Some(result));
             }
-            if connection.idle().0 > 0 {
+            let mut new = signals.state();
+            if new.input == Input::Headers && connection.idle().0 > 0 {
                 signals.step(Event::InCall);
+                new = signals.state();
             }
             // Request headers have started or completed, so a different timeout applies now.
-            let State { input, request, .. } = signals.state();
+            let State { input, request, .. } = new;
             let same = (input == Input::Headers) == headers_since.is_some()
                 && request.is_some() == state.request.is_some();
             if same {

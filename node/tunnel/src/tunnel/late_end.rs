@@ -109,10 +109,15 @@ impl<T: AsyncRead + Unpin> AsyncRead for LateEnd<T> {
                 Poll::Ready(ended) => self.end(ended.err()).readable = false,
             }
         }
-        let is_active = self.tunnel.is_active();
-        let Some(ending) = &mut self.ending else {
+        let Self {
+            ending: Some(ending),
+            tunnel,
+            ..
+        } = &mut *self
+        else {
             return Poll::Pending;
         };
+        let is_active = tunnel.is_active();
         while is_active && ending.steps_left > 0 {
             ready!(ending.delay.as_mut().poll(cx));
             ending.steps_left -= 1;
