@@ -4,6 +4,7 @@ use crate::{Host, is_simulated};
 use parking_lot::Mutex;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use tokio::task::{AbortHandle, JoinError, JoinHandle};
 
 /// The one type of future that is spawned. Tokio instantiates about 300 functions per type, and compiling those for each
@@ -30,12 +31,12 @@ pub async fn blocking<T: Send + 'static>(
     if is_simulated() {
         return Ok(work());
     }
-    // The result goes through a channel, so that all blocking tasks have one type.
-    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
-    run_on_thread(Box::new(move || drop(sender.send(work())))).await?;
-    Ok(receiver
-        .recv()
-        .expect("the finished task has sent its result"))
+    // The result bypasses the task, so that all blocking tasks have one type. A channel would add 30 KB of code for each `T`.
+    let result = Arc::new(Mutex::new(None));
+    let slot = Arc::clone(&result);
+    run_on_thread(Box::new(move || *slot.lock() = Some(work()))).await?;
+    let result = result.lock().take();
+    Ok(result.expect("the finished task has stored its result"))
 }
 
 #[expect(clippy::disallowed_methods, reason = "this package is the seam")]

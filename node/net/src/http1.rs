@@ -1,12 +1,13 @@
 //! Sends one HTTP/1.1 request over a connection of its own, and has the limits of proxied HTTP/1.1.
 
+use crate::io::prefixed::ByteStream;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_util::rt::TokioIo;
 use std::io;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
 
 /// The maximum number of header lines in a client's request; more get a 431. Each costs 32 bytes while the headers are parsed.
 pub const REQUEST_HEADERS_MAX: usize = 512;
@@ -33,8 +34,25 @@ pub enum Read {
 /// # Errors
 ///
 /// If the connection fails, or the response is malformed or too long.
-pub async fn send(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
+pub fn send(
+    stream: impl ByteStream,
+    request: Request<Bytes>,
+    read: Read,
+) -> BoxFuture<'static, io::Result<Response<Bytes>>> {
+    boxed_send(Box::new(stream), request, read)
+}
+
+/// Not generic, so that hyper's client is compiled once.
+fn boxed_send(
+    stream: Box<dyn ByteStream>,
+    request: Request<Bytes>,
+    read: Read,
+) -> BoxFuture<'static, io::Result<Response<Bytes>>> {
+    Box::pin(exchange(stream, request, read))
+}
+
+async fn exchange(
+    stream: Box<dyn ByteStream>,
     request: Request<Bytes>,
     read: Read,
 ) -> io::Result<Response<Bytes>> {

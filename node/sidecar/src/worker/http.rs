@@ -6,11 +6,11 @@ use super::target::Target;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode, header};
 pub(crate) use pontoon_net::http1::Read;
+use pontoon_net::io::prefixed::ByteStream;
 use pontoon_net::{clock, http1, known_servers, socket};
 use pontoon_proto::connect::WorkerProtocol;
 use std::io;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
 
 /// The path at which llama-server, vLLM and others return 503 while they load their model, and after their engine has failed.
 pub(crate) const HEALTH_PATH: &str = "/health";
@@ -120,7 +120,7 @@ pub(super) async fn fetch_health(
 }
 
 async fn fetch_on(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
+    stream: impl ByteStream,
     worker: &Target,
     protocol: WorkerProtocol,
     host: &str,
@@ -142,7 +142,7 @@ async fn in_time<T>(within: Duration, run: impl Future<Output = io::Result<T>>) 
 }
 
 async fn fetch_over_http2(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
+    stream: impl ByteStream,
     request: Request<()>,
     read: Read,
 ) -> io::Result<Response<Bytes>> {
