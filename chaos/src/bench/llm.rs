@@ -8,7 +8,9 @@
 
 use super::calls::http1_client::Caller;
 use super::calls::load::{self, CHAT, Endpoint, failed};
+use super::cost::audio::AudioStreams;
 use super::cost::traffic::EventStreams;
+use super::cost::worker::{SPREAD, STEPS};
 use super::numbers::median;
 use super::{CommonOptions, Other, report};
 use crate::cluster::folder::Folder;
@@ -37,8 +39,13 @@ const MACHINE: Site = Site::Sidecar(0);
 /// The number of calls in a burst.
 const BURST: u32 = 8;
 
-/// The number of concurrent requests or streams under load. The worker has twice as many slots.
+/// The number of concurrent requests or streams under load.
 const CONCURRENCY: u32 = 100;
+
+/// The numbers of streams in a decode step. The worker has twice as many slots as the larger one.
+const BATCHES: [u32; 2] = [64, 256];
+
+const AUDIO_STREAMS: u32 = 200;
 
 /// The time for the systems to connect and to measure their round trips.
 const SETTLE: Duration = Duration::from_secs(5);
@@ -93,7 +100,7 @@ pub async fn run(options: &Options) -> Result<String, Error> {
     let home = options.common.home()?;
     let plan = Plan {
         tls: true,
-        ..Plan::single(Workers::Openai, 2 * CONCURRENCY)
+        ..Plan::single(Workers::Openai, 2 * BATCHES[1])
     };
     let world = World::start(&home, &program(options.common.pontoon.clone())?, &plan).await?;
     world.emulator.change(|links| {
@@ -182,10 +189,28 @@ async fn under_load(options: &Options, systems: &[System<'_>]) -> Result<Vec<Row
         eprintln!("under load: round {round} of {}", options.rounds);
         for (system, samples) in systems.iter().zip(&mut samples) {
             let request = system.request_cpu_us().await?;
-            samples.push([request, system.token_cpu_us().await?, system.memory_mb()]);
+            let token = system.token_cpu_us(CONCURRENCY, SPREAD).await?;
+            let memory = system.memory_mb();
+            let small_step = system.token_cpu_us(BATCHES[0], STEPS).await?;
+            let large_step = system.token_cpu_us(BATCHES[1], STEPS).await?;
+            samples.push([
+                request,
+                token,
+                small_step,
+                large_step,
+                system.audio_cpu_us().await?,
+                memory,
+            ]);
         }
     }
-    let names = ["CPU per request, us", "CPU per token, us", "memory, MB"];
+    let names = [
+        "CPU per request, us",
+        "CPU per token, us",
+        "the same in decode steps of 64 streams",
+        "the same with 256 streams",
+        "CPU per message of 200 audio streams, us",
+        "memory, MB",
+    ];
     let row = |(index, what): (usize, &str)| Row {
         what: what.to_owned(),
         values: samples
@@ -215,11 +240,19 @@ impl System<'_> {
         Ok((counted.after - counted.before) / counted.calls as f64)
     }
 
-    async fn token_cpu_us(&self) -> Result<f64, Error> {
-        let mut streams = EventStreams::open(&self.endpoint, CONCURRENCY).await?;
+    async fn token_cpu_us(&self, count: u32, timing: &'static str) -> Result<f64, Error> {
+        let mut streams = EventStreams::open(&self.endpoint, count, timing).await?;
         let before = self.cpu_us();
         let tokens = streams.count(SPAN).await?;
         Ok((self.cpu_us() - before) / tokens as f64)
+    }
+
+    async fn audio_cpu_us(&self) -> Result<f64, Error> {
+        let mut streams = AudioStreams::open(&self.endpoint, AUDIO_STREAMS).await?;
+        streams.send(SPAN / 3).await?;
+        let before = self.cpu_us();
+        let messages = streams.send(SPAN).await?;
+        Ok((self.cpu_us() - before) / messages as f64)
     }
 
     fn cpu_us(&self) -> f64 {

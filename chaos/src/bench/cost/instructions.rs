@@ -5,6 +5,7 @@
 
 use super::server::Server;
 use super::traffic::EventStreams;
+use super::worker::SPREAD;
 use super::{Figures, Options, increases};
 use crate::bench::calls::http1_client;
 use crate::bench::calls::load::{self, Caller, failed};
@@ -123,7 +124,7 @@ async fn count_all(
         counts.push((operation, node.repeat(times, call).await?));
     }
 
-    let mut streams = EventStreams::open(&pool, STREAMS).await?;
+    let mut streams = EventStreams::open(&pool, STREAMS, SPREAD).await?;
     counts.push((
         "token",
         node.per_operation(streams.count(options.span())).await?,

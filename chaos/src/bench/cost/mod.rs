@@ -4,6 +4,7 @@
 //! `idle` the
 //! cost of stored state, and `churn` memory over hours. [`worker`] is the HTTP/1.1 worker. [`train`] runs the same loads for a profile-guided build.
 
+pub(super) mod audio;
 mod chunks;
 mod churn;
 mod idle;

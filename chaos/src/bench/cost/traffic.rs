@@ -1,6 +1,6 @@
 //! CPU time per request and per token. Only the processes between client and worker are counted.
 
-use super::worker::{EVENT, STREAMS};
+use super::worker::{EVENT, SPREAD, STREAMS};
 use super::{Figures, Options, Row};
 use crate::bench::Other;
 use crate::bench::calls::load::{self, Counted, Endpoint, failed};
@@ -208,7 +208,7 @@ async fn calls(system: &System, span: Duration) -> Result<Sample, Error> {
 }
 
 async fn tokens(system: &System, span: Duration) -> Result<Sample, Error> {
-    let mut streams = EventStreams::open(&system.endpoint, STREAMS).await?;
+    let mut streams = EventStreams::open(&system.endpoint, STREAMS, SPREAD).await?;
     let before = system.cpu();
     let calls = streams.count(span).await?;
     Sample::new(
@@ -228,11 +228,16 @@ pub(in crate::bench) struct EventStreams {
 }
 
 impl EventStreams {
-    pub(in crate::bench) async fn open(endpoint: &Endpoint, count: u32) -> Result<Self, Error> {
+    /// `timing` is the value of the header [`TOKENS`].
+    pub(in crate::bench) async fn open(
+        endpoint: &Endpoint,
+        count: u32,
+        timing: &'static str,
+    ) -> Result<Self, Error> {
         let mut endpoint = endpoint.clone();
         endpoint
             .headers
-            .insert(TOKENS, HeaderValue::from_static("yes"));
+            .insert(TOKENS, HeaderValue::from_static(timing));
         let bytes = Arc::new(AtomicUsize::new(0));
         let mut readers = JoinSet::new();
         for _ in 0..count {

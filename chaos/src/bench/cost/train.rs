@@ -2,10 +2,11 @@
 //!
 //! The compiler optimizes what runs most often. So the loads are numbers of operations and not periods, which would favour the cheap ones.
 
+use super::audio::AudioStreams;
 use super::chunks::read_events;
 use super::server::Server;
 use super::traffic::EventStreams;
-use super::worker::{ANSWER, ANSWER_TOKENS, EXPORT, EXPORT_ROWS, MESSAGE, STREAMS};
+use super::worker::{ANSWER, ANSWER_TOKENS, EXPORT, EXPORT_ROWS, MESSAGE, SPREAD, STEPS, STREAMS};
 use crate::bench::CommonOptions;
 use crate::bench::calls::http1_client::Caller;
 use crate::bench::calls::load::{self, Calls as _, Endpoint, failed};
@@ -19,15 +20,16 @@ use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
 
 /// The size of a prompt, the number of connections, and the number of calls on each.
-const PROMPTS: [(usize, usize, usize); 5] = [
+const PROMPTS: [(usize, usize, usize); 6] = [
     (100, 300, 1),
     (2_000, 1, 5_000),
     (2_000, 8, 2_000),
+    (2_000, 100, 100),
     (200_000, 4, 200),
     (5_000_000, 1, 30),
 ];
 
-const TOKENS_FOR: Duration = Duration::from_secs(10);
+const STREAMS_FOR: Duration = Duration::from_secs(5);
 const WEBSOCKETS: usize = 8;
 const MESSAGES: usize = 2_000;
 
@@ -56,9 +58,15 @@ pub async fn run(options: &CommonOptions) -> Result<String, Error> {
         };
         try_join_all((0..connections).map(client)).await?;
     }
-    EventStreams::open(&pool, STREAMS)
+    for timing in [SPREAD, STEPS] {
+        EventStreams::open(&pool, STREAMS, timing)
+            .await?
+            .count(STREAMS_FOR)
+            .await?;
+    }
+    AudioStreams::open(&pool, STREAMS)
         .await?
-        .count(TOKENS_FOR)
+        .send(STREAMS_FOR)
         .await?;
     let mut caller = Caller::connect(&pool).await?;
     read_events(&mut caller, ANSWER, ANSWER_TOKENS).await?;

@@ -1,5 +1,5 @@
 //! The HTTP/1.1 worker of `bench cost`: it echoes requests and WebSocket messages, streams server-sent events at the rate of an LLM,
-//! or exports rows.
+//! exports rows, or discards audio.
 
 use crate::error::Error;
 use crate::net::{self, TcpStream};
@@ -41,6 +41,16 @@ pub(super) const EVENT: &str = concat!(
     r#""model":"bench","choices":[{"index":0,"delta":{"content":" token"},"finish_reason":null}]}"#,
     "\n\n"
 );
+
+/// The value of the header [`TOKENS`] that asks for an endless stream whose phase differs from that of the others.
+pub(in crate::bench) const SPREAD: &str = "yes";
+
+/// The one for a stream that gets its tokens together with all others, as from an LLM server's decode steps.
+pub(in crate::bench) const STEPS: &str = "steps";
+const STEP_PERIOD: Duration = Duration::from_millis(25);
+
+/// The one for a WebSocket whose messages are discarded.
+pub(super) const SINK: &str = "sink";
 
 /// The values of the header [`TOKENS`] that ask for a finite response, in place of the endless one.
 pub(super) const EXPORT: &str = "export";
@@ -95,11 +105,13 @@ async fn serve(stream: TcpStream, origin: Instant) {
 type Body = BoxBody<Bytes, !>;
 
 async fn respond(mut request: Request<Incoming>, origin: Instant) -> hyper::Result<Response<Body>> {
+    let wanted = request.headers().get(TOKENS).cloned();
     if request.headers().contains_key(UPGRADE) {
+        let is_sink = wanted.is_some_and(|wanted| wanted == SINK);
         tasks::spawn(
             Kind::Worker,
-            "echo",
-            echo_messages(hyper::upgrade::on(&mut request)),
+            "websocket",
+            read_messages(hyper::upgrade::on(&mut request), is_sink),
         );
         let mut response = Response::new(Full::default().boxed());
         *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -108,12 +120,12 @@ async fn respond(mut request: Request<Incoming>, origin: Instant) -> hyper::Resu
         headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
         return Ok(response);
     }
-    let wanted = request.headers().get(TOKENS).cloned();
     let body = request.into_body().collect().await?.to_bytes();
     let (mut ticks, count) = match wanted {
         None => return Ok(Response::new(Full::new(body).boxed())),
         Some(wanted) if wanted == EXPORT => (None, EXPORT_ROWS),
         Some(wanted) if wanted == ANSWER => (Some(interval(ANSWER_PERIOD)), ANSWER_TOKENS),
+        Some(wanted) if wanted == STEPS => (Some(interval_at(origin, STEP_PERIOD)), usize::MAX),
         Some(_) => {
             // Streams are spread evenly over the period, so that batching does not depend on how fast a system opened them.
             let phase =
@@ -143,9 +155,14 @@ async fn respond(mut request: Request<Incoming>, origin: Instant) -> hyper::Resu
     Ok(response)
 }
 
-/// Returns each message of a client whose masks are zero.
-async fn echo_messages(upgrade: OnUpgrade) -> io::Result<()> {
+/// Discards or returns each message of a client whose masks are zero.
+async fn read_messages(upgrade: OnUpgrade, is_sink: bool) -> io::Result<()> {
     let mut socket = TokioIo::new(upgrade.await.map_err(io::Error::other)?);
+    if is_sink {
+        return tokio::io::copy(&mut socket, &mut tokio::io::sink())
+            .await
+            .map(drop);
+    }
     let mut frame = [0; 6 + MESSAGE as usize];
     loop {
         socket.read_exact(&mut frame).await?;

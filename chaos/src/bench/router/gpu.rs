@@ -1,4 +1,4 @@
-//! A simulated GPU behind OpenAI's Chat API. It sleeps instead of computing.
+//! A simulated GPU behind OpenAI's Chat and Completions APIs. It sleeps instead of computing.
 //!
 //! It reads one prompt at a time, except for the leading messages that are in its cache. It generates for all calls concurrently, and
 //! each further call slows that down. Loading another model waits for the calls in flight, and empties the cache.
@@ -41,20 +41,45 @@ const CACHE_BYTES: usize = 512 << 10;
 
 pub(super) const MODELS: [&str; 2] = ["small", "large"];
 
-#[derive(Clone, Debug, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Message {
     pub(super) role: String,
     pub(super) content: String,
 }
 
+/// A chat request, or a completion.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Chat {
     pub(super) model: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) messages: Vec<Message>,
+    /// Its lines are cached like messages.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) prompt: Option<String>,
     /// SGLang's router renames it.
     #[serde(alias = "max_completion_tokens")]
     pub(super) max_tokens: u32,
     pub(super) stream: bool,
+}
+
+impl Chat {
+    /// Turns a chat request into a completion.
+    pub(super) fn join_messages(&mut self) {
+        self.prompt = Some(
+            self.messages
+                .drain(..)
+                .map(|message| message.content + "\n")
+                .collect(),
+        );
+    }
+
+    fn texts(&self) -> impl Iterator<Item = &str> {
+        let lines = self.prompt.iter().flat_map(|prompt| prompt.lines());
+        self.messages
+            .iter()
+            .map(|message| &*message.content)
+            .chain(lines)
+    }
 }
 
 pub(super) struct Gpu {
@@ -78,11 +103,11 @@ struct Memory {
 
 impl Memory {
     /// Caches a prompt, and returns the number of bytes that were cached before.
-    fn read(&mut self, messages: &[Message]) -> usize {
+    fn read(&mut self, chat: &Chat) -> usize {
         let mut hasher = DefaultHasher::new();
-        let prefixes = Vec::from_iter(messages.iter().map(|message| {
-            message.hash(&mut hasher);
-            (hasher.finish(), message.content.len())
+        let prefixes = Vec::from_iter(chat.texts().map(|text| {
+            text.hash(&mut hasher);
+            (hasher.finish(), text.len())
         }));
         let cached = prefixes
             .iter()
@@ -135,7 +160,7 @@ impl Gpu {
         let path = request.uri().path().to_owned();
         let body = request.into_body().collect().await?.to_bytes();
         let (status, kind, body) = match (&*path, serde_json::from_slice::<Chat>(&body)) {
-            ("/v1/chat/completions", Ok(chat)) => {
+            ("/v1/chat/completions" | "/v1/completions", Ok(chat)) => {
                 let event = json!({"choices": [{"index": 0, "delta": {"content": "text"}, "finish_reason": "length"}]});
                 let events = stream::once(async move { self.run(&chat).await });
                 let events = events.map(move |_| {
@@ -177,12 +202,8 @@ impl Gpu {
             memory.prefixes.clear();
             sleep(LOAD_MODEL).await;
         }
-        let bytes: usize = chat
-            .messages
-            .iter()
-            .map(|message| message.content.len())
-            .sum();
-        let cached = memory.read(&chat.messages);
+        let bytes: usize = chat.texts().map(str::len).sum();
+        let cached = memory.read(chat);
         self.prompt_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.cached_bytes
             .fetch_add(cached as u64, Ordering::Relaxed);

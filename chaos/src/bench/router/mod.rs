@@ -243,6 +243,7 @@ impl System {
                     role: "user".to_owned(),
                     content,
                 }],
+                prompt: None,
                 max_tokens: 10,
                 stream: true,
             };
@@ -280,7 +281,11 @@ impl System {
             Error(format!("a call through {} has failed: {error}", self.name))
         };
         let request = serde_json::to_vec(chat).map_err(|error| failed(&error))?;
-        let mut caller = Caller::connect(&self.entries[number % self.entries.len()]).await?;
+        let mut entry = self.entries[number % self.entries.len()].clone();
+        if chat.prompt.is_some() {
+            entry.path = http::Uri::from_static("/v1/completions");
+        }
+        let mut caller = Caller::connect(&entry).await?;
         let began = clock::now();
         let response = caller
             .ask(&request.into())

@@ -20,6 +20,18 @@ pub(super) struct Workload {
     turns: Range<u64>,
     pause_ms: Range<u64>,
     models: u64,
+    pattern: Pattern,
+}
+
+/// The way in which a user makes calls.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pattern {
+    /// Chat requests, each with all earlier turns.
+    Turns,
+    /// A job that sends completions from this number of threads. They differ after the system prompt.
+    Job(usize),
+    /// This number of identical completions, concurrently.
+    Samples(usize),
 }
 
 const CHATS: Workload = Workload {
@@ -33,9 +45,20 @@ const CHATS: Workload = Workload {
     turns: 3..12,
     pause_ms: 1_000..3_000,
     models: 1,
+    pattern: Pattern::Turns,
 };
 
-pub(super) const ALL: [Workload; 6] = [
+const DOCUMENTS: Workload = Workload {
+    name: "shared documents",
+    per_minute: 180,
+    shared_bytes: 60_000,
+    documents: 24,
+    message_bytes: 100..1_000,
+    turns: 1..2,
+    ..CHATS
+};
+
+pub(super) const ALL: [Workload; 9] = [
     CHATS,
     Workload {
         name: "coding agents",
@@ -53,15 +76,7 @@ pub(super) const ALL: [Workload; 6] = [
         turns: 1..2,
         ..CHATS
     },
-    Workload {
-        name: "shared documents",
-        per_minute: 180,
-        shared_bytes: 60_000,
-        documents: 24,
-        message_bytes: 100..1_000,
-        turns: 1..2,
-        ..CHATS
-    },
+    DOCUMENTS,
     Workload {
         name: "one slow GPU",
         gpus: &[1, 4],
@@ -75,6 +90,30 @@ pub(super) const ALL: [Workload; 6] = [
         per_minute: 8,
         models: 2,
         ..CHATS
+    },
+    Workload {
+        name: "few-shot prompts",
+        per_minute: 1,
+        shared_bytes: 33_000,
+        message_bytes: 200..1_000,
+        turns: 40..41,
+        pause_ms: 0..1,
+        pattern: Pattern::Job(4),
+        ..CHATS
+    },
+    Workload {
+        name: "samples of a prompt",
+        per_minute: 20,
+        shared_bytes: 60_000,
+        documents: 1_000,
+        turns: 1..2,
+        pattern: Pattern::Samples(4),
+        ..CHATS
+    },
+    Workload {
+        name: "document completions",
+        pattern: Pattern::Samples(1),
+        ..DOCUMENTS
     },
 ];
 
@@ -92,29 +131,44 @@ impl Workload {
             role: role.to_owned(),
             content,
         };
-        let conversation = |_| {
+        let conversation = |mut pause_ms| {
             let document = format!("{} ", draw(&(0..self.documents)));
             let mut chat = Chat {
                 model: MODELS[draw(&(0..self.models)) as usize].to_owned(),
                 messages: vec![message("system", document + &"s".repeat(self.shared_bytes))],
+                prompt: None,
                 max_tokens: 0,
                 stream: true,
             };
-            let mut pause_ms = draw(&(0..span.as_millis() as u64));
             let turn = |_| {
                 chat.messages
                     .push(message("user", text(draw(&self.message_bytes))));
                 chat.max_tokens = draw(&(40..240)) as u32;
-                let turn = (Duration::from_millis(pause_ms), chat.clone());
-                chat.messages
-                    .push(message("assistant", text(4 * u64::from(chat.max_tokens))));
-                pause_ms = draw(&self.pause_ms);
-                turn
+                let mut request = chat.clone();
+                if self.pattern == Pattern::Turns {
+                    chat.messages
+                        .push(message("assistant", text(4 * u64::from(chat.max_tokens))));
+                } else {
+                    chat.messages.pop();
+                    request.join_messages();
+                }
+                let pause = std::mem::replace(&mut pause_ms, draw(&self.pause_ms));
+                (Duration::from_millis(pause), request)
             };
-            (0..draw(&self.turns)).map(turn).collect()
+            Conversation::from_iter((0..draw(&self.turns)).map(turn))
+        };
+        let user = |_| {
+            let start_ms = draw(&(0..span.as_millis() as u64));
+            match self.pattern {
+                Pattern::Turns => vec![conversation(start_ms)],
+                Pattern::Job(threads) => {
+                    Vec::from_iter((0..threads).map(|_| conversation(start_ms / 4)))
+                }
+                Pattern::Samples(count) => vec![conversation(start_ms); count],
+            }
         };
         (0..(span * self.per_minute).as_secs().div_ceil(60))
-            .map(conversation)
+            .flat_map(user)
             .collect()
     }
 }
