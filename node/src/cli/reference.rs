@@ -45,11 +45,18 @@ fn option_row(option: &Arg) -> String {
         .map(ToString::to_string)
         .unwrap_or_default();
     let mut sentences = vec![help.trim_end_matches('.').to_owned()];
-    if option.get_action().takes_values() {
-        names.push(option.get_value_names().map_or_else(
+    if option
+        .get_num_args()
+        .is_some_and(|count| count.takes_values())
+    {
+        let value = option.get_value_names().map_or_else(
             || option.get_id().as_str().to_uppercase(),
             |values| values[0].to_string(),
-        ));
+        );
+        match names.last_mut() {
+            Some(name) if option.is_require_equals_set() => *name += &format!("[={value}]"),
+            _ => names.push(value),
+        }
         let values: Vec<_> = option
             .get_possible_values()
             .iter()
