@@ -65,7 +65,7 @@ impl Context {
             .flat_map(|reply| reply.ended)
             .min_by_key(|ended| ended.ago_ms);
         last.and_then(|ended| RequestId::from_slice(&ended.request_id)).ok_or_else(|| {
-            Status::invalid_argument("request_id is not a UUID, and no current or recent session has this name: see `pontoon session list`")
+            Status::invalid_argument("no current or recent session has that name, and it is not a UUID: see `pontoon session list`, or `pontoon calls --user NAME`")
         })
     }
 }
