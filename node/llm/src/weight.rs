@@ -198,7 +198,9 @@ mod tests {
 
     /// The rules, character by character.
     fn expected(text: &str, is_prompt: bool) -> u64 {
-        let (mut sum, mut encoded, mut letters) = (0, 0, 0);
+        let mut sum = 0;
+        let mut encoded = 0;
+        let mut letters = 0;
         let is_encoding =
             |character: char| character.is_ascii_alphanumeric() || "+/".contains(character);
         for piece in text.split_inclusive(|character| !is_encoding(character)) {

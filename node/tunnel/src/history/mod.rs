@@ -27,7 +27,7 @@ use tokio::time::Instant;
 /// The maximum number of entries of each kind.
 ///
 /// A closed tunnel takes 128 bytes and its text up to 256, a visit 160, and an event 168 and 100 for its user. A node where 28 sessions a
-/// second begin and end has 100,000 of each: 80 MB, and up to 25 MB of texts. A query scans all of them in a few milliseconds.
+/// second begin and end has 100,000 of each: 80 MB, and up to 25 MB of texts. A query scans all of them.
 pub(crate) const KEPT_MAX: usize = 100_000;
 
 /// The limit for rejected calls and control streams, of which clients can cause any number.

@@ -107,7 +107,6 @@ async fn write_out(mut io: WriteHalf<TokioIo<Upgraded>>, mut from: pipe::Reader)
                 Ok(data) => {
                     let write = async { io.write_all(&data).await.and(io.flush().await) };
                     tokio::select! {
-                        biased;
                         written = write => written,
                         () = async { from.cut().await; sleep(ABORTED_WRITE_TIMEOUT).await } => return,
                     }
