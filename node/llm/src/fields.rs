@@ -4,6 +4,7 @@
 //! the worker might read the other one.
 
 use super::changes::ChangeFields;
+use super::media_type::MediaType;
 use super::multipart;
 use super::prompt::{Field, Prompt, PromptReader, Text};
 use pontoon_proto::MODEL_NAME_MAX;
@@ -75,8 +76,8 @@ impl Fields {
 
 /// The fields of a body. Any content type but a multipart form is read as JSON, because `curl -d` sends a wrong one.
 pub fn in_body(content_type: &str, body: &[u8], has_prompt: bool) -> Fields {
-    let essence = content_type.split(';').next().unwrap_or_default().trim();
-    let fields = if essence.eq_ignore_ascii_case("multipart/form-data") {
+    let media_type = MediaType::parse(content_type);
+    let fields = if media_type == MediaType::Multipart {
         let model = multipart::only_field(content_type, body, FIELD);
         let model = model.and_then(|model| model.map(str::from_utf8).transpose().ok());
         model.map(|model| Fields {
@@ -90,7 +91,7 @@ pub fn in_body(content_type: &str, body: &[u8], has_prompt: bool) -> Fields {
         Some(Fields::unread(Reading::OtherFormat))
     } else {
         // A server that believes this content type may find a model inside a JSON string.
-        let is_form = essence.eq_ignore_ascii_case("application/x-www-form-urlencoded");
+        let is_form = media_type == MediaType::Form;
         let is_field = |pair: &[u8]| {
             let name = pair.split(|byte| *byte == b'=').next().unwrap_or_default();
             name.len() < pair.len() && percent_encoding::percent_decode(name).eq(FIELD.bytes())

@@ -10,6 +10,7 @@ mod estimate;
 mod events;
 mod fields;
 mod lists;
+mod media_type;
 mod multipart;
 mod nesting;
 mod object;
@@ -34,6 +35,7 @@ pub use lists::{
     MODELS, canonical as canonical_model, has_alias, names as listed_names, ollama_entries,
     ollama_list,
 };
+pub use media_type::MediaType;
 pub use prefix::{PrefixHasher, Prefixes};
 pub use progress::{error_line, final_error, has_success};
 pub use prompt::Prompt;

@@ -7,7 +7,7 @@ use http::{Method, request};
 use pontoon_llm::Route;
 use pontoon_llm::UNLOAD_BYTES_MAX;
 use pontoon_llm::{Class, List, ModelChange, Subject};
-use pontoon_llm::{Fields, Reading};
+use pontoon_llm::{Fields, MediaType, Reading};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -165,22 +165,10 @@ pub(super) fn needs_body(
         return Some(Limits::Stream);
     }
     // Other servers use paths such as `/generate` for files, and for live audio.
-    let may_be_json = || {
-        let value = request
-            .headers
-            .get(http::header::CONTENT_TYPE)
-            .map_or(&[][..], |value| value.as_bytes());
-        match value
-            .split(|byte| *byte == b';')
-            .next()
-            .unwrap_or_default()
-            .trim_ascii()
-        {
-            b"application/json" => true,
-            // curl and `fetch` send these unless they are given a type.
-            b"" | b"application/x-www-form-urlencoded" | b"text/plain" => length() > 0,
-            _ => false,
-        }
+    let may_be_json = || match MediaType::of(&request.headers) {
+        MediaType::Json => true,
+        MediaType::Form | MediaType::Unspecified => length() > 0,
+        MediaType::JsonBased | MediaType::Multipart | MediaType::Other => false,
     };
     let may_prefer_worker = matches!(subject, Subject::Conversation | Subject::InputFile)
         || route.has_prompt() && may_be_json();
@@ -298,6 +286,8 @@ mod tests {
                 true,
             ),
             ("/v1/chat/completions", "", 0, true),
+            ("/generate", "Application/JSON ; charset=utf-8", 0, true),
+            ("/generate", "application/x-ndjson", 9, false),
             ("/generate", "", 0, false),
             ("/invocations", "audio/wav", 0, false),
             ("/generate", "multipart/form-data; boundary=b", 9, false),

@@ -3,10 +3,9 @@
 
 use super::{admit, host};
 use crate::call::models::resolve;
-use http::header::CONTENT_TYPE;
 use http::{Method, request};
 use pontoon_auth::Caller;
-use pontoon_llm::Route;
+use pontoon_llm::{MediaType, Route};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{Dialect, Head};
 use pontoon_proto::id::FunctionId;
@@ -67,7 +66,9 @@ pub(crate) fn destination<'a>(
             found
         }
         None if route.is_openai() => Some(Destination::Content),
-        None if may_be_json(request) && resolve::any_openai(catalog, caller) => {
+        None if MediaType::of(&request.headers).may_be_json()
+            && resolve::any_openai(catalog, caller) =>
+        {
             Some(Destination::Content)
         }
         None => only_openai(),
@@ -85,15 +86,4 @@ pub(crate) fn only_openai(
 ) -> Option<FunctionId> {
     let is_for_node = head.absorb || request.uri.path().starts_with("/.pontoon/");
     resolve::only_openai(catalog, caller).filter(|_| !is_for_node)
-}
-
-/// Whether a request has JSON, no content type, or one that curl and `fetch` send by default.
-fn may_be_json(request: &request::Parts) -> bool {
-    let is_json = |value: &http::HeaderValue| {
-        let value = value.to_str().unwrap_or_default().to_ascii_lowercase();
-        let essence = value.split(';').next().unwrap_or_default().trim();
-        essence.ends_with("json")
-            || matches!(essence, "application/x-www-form-urlencoded" | "text/plain")
-    };
-    request.headers.get(CONTENT_TYPE).is_none_or(is_json)
 }
