@@ -34,6 +34,8 @@ pub(super) struct ModelHealth {
 struct Calls {
     /// The calls that may stall.
     waiting: Slab<Waiting>,
+    /// The number of those whose stall has been reported. Each call's end reads it.
+    reported: u32,
     /// The time of the last output, up to a second too late.
     output: Option<Instant>,
     /// Since when calls have waited, apart from pauses below [`STALLS_AFTER`] that follow a stalled one.
@@ -117,11 +119,7 @@ impl ModelHealth {
         {
             return 0;
         }
-        calls
-            .waiting
-            .iter()
-            .filter(|(_, call)| call.is_reported)
-            .count() as u32
+        calls.reported
     }
 
     /// Forgets a departed worker.
@@ -164,6 +162,7 @@ impl ModelHealth {
         if self.has_output.swap(false, Ordering::Relaxed) {
             calls.output = Some(now);
             calls.recover();
+            calls.reported = 0;
             calls
                 .waiting
                 .iter_mut()
@@ -205,6 +204,7 @@ impl ModelHealth {
     pub(super) fn stop_waiting(&self, key: usize) -> bool {
         let mut calls = self.calls.lock();
         let call = calls.waiting.remove(key);
+        calls.reported -= u32::from(call.is_reported);
         if self.has_output.load(Ordering::Relaxed) {
             return false;
         }
@@ -233,6 +233,7 @@ impl ModelHealth {
             Some(Event::Stalled { silent_since })
         });
         let stalled = Vec::from_iter(stalled);
+        calls.reported += stalled.len() as u32;
         let has_waiting_calls = !calls.waiting.is_empty();
         drop(calls);
         stalled.into_iter().for_each(|event| self.step(event));
