@@ -231,7 +231,9 @@ impl Estimator {
             self.text.extend_start(&character.to_le_bytes());
         }
         self.text.end = self.text.end << 8 | u64::from(character.min(0xff));
-        self.text.weight.add_character(character);
+        if !self.is_response || self.is_text {
+            self.text.weight.add_character(character);
+        }
     }
 
     /// Reads a block that continues a number, if it has only lists of numbers. Returns the number of bytes.

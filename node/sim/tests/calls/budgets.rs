@@ -256,6 +256,38 @@ fn c_usr_4_unreported_and_cancelled_calls_are_estimated_and_errors_are_free() {
     });
 }
 
+/// The node estimates a request when it frees the replay buffer: at its limit of 4 MiB, or at the start or the end of the response.
+#[test]
+fn c_usr_4_request_is_estimated_once_for_any_size_and_response() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let llm = fixture.create("llm", &OPENAI).await;
+        let _server = Llm::attach(&fixture, &llm, "gpu", &["m"]).await;
+        limit(&fixture, "llm", &["--user-tokens", "1M/day"]).await;
+        let mut before = 0;
+        for (kind, spaces) in [
+            ("application/json", 0),
+            ("text/event-stream", 0),
+            ("audio/wav", 0),
+            ("application/json", 900),
+        ] {
+            let content = format!("word {}", " ".repeat(spaces)).repeat(5_000);
+            let body = json!({"model": "m", "messages": [{"role": "user", "content": content}]});
+            let reply = send(&fixture, 0, &llm, &[("accept", kind)], &body).await;
+            assert_eq!(reply.await.status, 200);
+            let usage = fixture.admin(&["usage"]).await;
+            let total = usage["rows"][0]["estimated_tokens"]
+                .as_u64()
+                .expect("a number");
+            let tokens = total - std::mem::replace(&mut before, total);
+            assert!(
+                (5_000..5_020).contains(&tokens),
+                "{kind}, {spaces}: {tokens}"
+            );
+        }
+    });
+}
+
 #[test]
 fn c_usr_1_limits_and_user_headers_survive_a_catalog_file_and_an_export() {
     run(async |sim| {

@@ -85,7 +85,8 @@ pub(crate) struct Flow {
     output: Option<OutputFilter>,
     /// Set for a successful response of an LLM server.
     pub(super) tokens: Option<Box<TokenReader>>,
-    /// Set if the text counts against a budget.
+    /// Set if the text counts against a budget. It reads the frames in `replay` only when that is dropped, because most
+    /// servers report the counts.
     pub(super) estimator: Option<Box<Estimator>>,
 }
 
@@ -128,7 +129,7 @@ impl Replay {
         self.cost.saturating_sub(REPLAY_FREE)
     }
 
-    /// Adds a frame. Returns false if that exceeds a limit.
+    /// Adds a frame, even if that exceeds a limit. Returns false in that case.
     fn keep(&mut self, frame: &Bytes) -> bool {
         let before = self.booked();
         self.cost += frame.len().max(FRAME_COST);
@@ -265,8 +266,18 @@ impl Flow {
 
     /// Frees the replay buffer, once the response has begun.
     pub(crate) fn drop_replay(&mut self) {
-        self.replay = None;
+        self.estimate_replay();
         self.count(0);
+    }
+
+    fn estimate_replay(&mut self) {
+        if let Some(replay) = self.replay.take()
+            && let Some(estimator) = &mut self.estimator
+        {
+            for frame in &replay.frames {
+                estimator.observe(frame);
+            }
+        }
     }
 
     /// Holds as little as possible, because the sink is another process, which buffers and retries the body itself.
@@ -566,9 +577,6 @@ impl Flow {
                         if let Some(reader) = &mut self.tokens {
                             reader.observe(&frame);
                         }
-                        if let Some(estimator) = &mut self.estimator {
-                            estimator.observe(&frame);
-                        }
                         let is_error = self
                             .tokens
                             .as_ref()
@@ -629,10 +637,12 @@ impl Flow {
     }
 
     fn remember(&mut self, frame: &Bytes) {
-        if let Some(replay) = &mut self.replay
-            && !replay.keep(frame)
-        {
-            self.replay = None;
+        if let Some(replay) = &mut self.replay {
+            if !replay.keep(frame) {
+                self.estimate_replay();
+            }
+        } else if let Some(estimator) = &mut self.estimator {
+            estimator.observe(frame);
         }
     }
 

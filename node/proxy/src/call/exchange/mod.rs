@@ -270,9 +270,9 @@ impl Exchange {
         self.responder.send_all(response, trailers);
     }
 
-    /// Whether the request can be retried: all bytes read so far are still in the replay buffer.
+    /// Whether the request can be retried: no response has begun, and all bytes read so far are still in the replay buffer.
     pub(super) fn can_repeat(&self) -> bool {
-        self.up.as_ref().is_none_or(Flow::can_restart)
+        self.down.is_none() && self.up.as_ref().is_none_or(Flow::can_restart)
     }
 
     /// Sends the request through a tunnel and forwards the response, whose headers `rewrite` adapts for the client. After
@@ -435,9 +435,7 @@ impl Exchange {
         }
         self.down = Some(down);
         self.first = None;
-        if let Some(up) = &mut self.up {
-            up.drop_replay();
-        }
+        self.release_request(len);
         Ok(status)
     }
 

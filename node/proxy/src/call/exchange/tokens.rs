@@ -2,6 +2,7 @@
 
 use super::Exchange;
 use pontoon_llm::Report;
+use pontoon_net::http2::STREAM_WINDOW;
 
 impl Exchange {
     /// The report of a successful response.
@@ -11,8 +12,28 @@ impl Exchange {
         Some(down.tokens.as_mut()?.finish(is_whole))
     }
 
+    /// Frees the request's replay buffer when a response with this declared length begins. A metered request stays until the end of
+    /// a short response, whose counts make its estimate unnecessary. A stream would hold that memory for too long.
+    pub(super) fn release_request(&mut self, length: Option<usize>) {
+        let Some(up) = &mut self.up else {
+            return;
+        };
+        if self.attempt.has_error_status {
+            up.estimator = None;
+        }
+        let reader = self.down.as_ref().and_then(|down| down.tokens.as_ref());
+        let is_short = reader.is_some_and(|reader| reader.is_readable() && !reader.is_stream())
+            && length.is_none_or(|length| length <= STREAM_WINDOW as usize);
+        if up.estimator.is_none() || !up.is_done() || !is_short {
+            up.drop_replay();
+        }
+    }
+
     /// The estimates for a metered request and for its response.
-    pub(crate) fn estimated_tokens(&self) -> [u64; 2] {
+    pub(crate) fn estimated_tokens(&mut self) -> [u64; 2] {
+        if let Some(up) = &mut self.up {
+            up.drop_replay();
+        }
         [&self.up, &self.down].map(|flow| {
             let estimator = flow.as_ref().and_then(|flow| flow.estimator.as_ref());
             estimator.map_or(0, |estimator| estimator.tokens())
