@@ -8,6 +8,7 @@
 
 use super::calls::http1_client::Caller;
 use super::calls::load::{self, CHAT, Endpoint, failed};
+use super::cost::audio::AudioStreams;
 use super::cost::traffic::EventStreams;
 use super::cost::worker::{SPREAD, STEPS};
 use super::numbers::median;
@@ -43,6 +44,8 @@ const CONCURRENCY: u32 = 100;
 
 /// The numbers of streams in a decode step. The worker has twice as many slots as the larger one.
 const BATCHES: [u32; 2] = [64, 256];
+
+const AUDIO_STREAMS: u32 = 200;
 
 /// The time for the systems to connect and to measure their round trips.
 const SETTLE: Duration = Duration::from_secs(5);
@@ -190,7 +193,14 @@ async fn under_load(options: &Options, systems: &[System<'_>]) -> Result<Vec<Row
             let memory = system.memory_mb();
             let small_step = system.token_cpu_us(BATCHES[0], STEPS).await?;
             let large_step = system.token_cpu_us(BATCHES[1], STEPS).await?;
-            samples.push([request, token, small_step, large_step, memory]);
+            samples.push([
+                request,
+                token,
+                small_step,
+                large_step,
+                system.audio_cpu_us().await?,
+                memory,
+            ]);
         }
     }
     let names = [
@@ -198,6 +208,7 @@ async fn under_load(options: &Options, systems: &[System<'_>]) -> Result<Vec<Row
         "CPU per token, us",
         "the same in decode steps of 64 streams",
         "the same with 256 streams",
+        "CPU per message of 200 audio streams, us",
         "memory, MB",
     ];
     let row = |(index, what): (usize, &str)| Row {
@@ -234,6 +245,14 @@ impl System<'_> {
         let before = self.cpu_us();
         let tokens = streams.count(SPAN).await?;
         Ok((self.cpu_us() - before) / tokens as f64)
+    }
+
+    async fn audio_cpu_us(&self) -> Result<f64, Error> {
+        let mut streams = AudioStreams::open(&self.endpoint, AUDIO_STREAMS).await?;
+        streams.send(SPAN / 3).await?;
+        let before = self.cpu_us();
+        let messages = streams.send(SPAN).await?;
+        Ok((self.cpu_us() - before) / messages as f64)
     }
 
     fn cpu_us(&self) -> f64 {

@@ -208,6 +208,10 @@ http {{
   server {{
     listen {}{public};
     location / {{ {pass} }}
+    location = /v1/realtime {{
+      proxy_pass http://worker; proxy_http_version 1.1; proxy_set_header Upgrade websocket; proxy_set_header Connection upgrade;
+      proxy_read_timeout 1h;
+    }}
   }}
 }}
 ",

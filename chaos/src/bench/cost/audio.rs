@@ -5,6 +5,7 @@ use crate::bench::calls::http1_client::Caller;
 use crate::bench::calls::load::Endpoint;
 use crate::error::Error;
 use crate::part::TOKENS;
+use futures::future::try_join_all;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use std::time::Duration;
@@ -27,13 +28,12 @@ impl AudioStreams {
             path: http::Uri::from_static("/v1/realtime?model=demo"),
             ..endpoint.clone()
         };
-        let mut sockets = Vec::new();
-        for _ in 0..count {
+        let open = async |_| {
             let mut caller = Caller::connect(&endpoint).await?;
             caller.set_header(TOKENS, Some(SINK));
-            sockets.push(caller.upgrade().await?);
-        }
-        Ok(Self(sockets))
+            caller.upgrade().await
+        };
+        Ok(Self(try_join_all((0..count).map(open)).await?))
     }
 
     /// Sends audio of this duration on each stream, and returns the number of messages.

@@ -239,11 +239,15 @@ impl EventStreams {
             .headers
             .insert(TOKENS, HeaderValue::from_static(timing));
         let bytes = Arc::new(AtomicUsize::new(0));
-        let mut readers = JoinSet::new();
-        for _ in 0..count {
+        let open = async |_| {
             let mut caller = http1_client::Caller::connect(&endpoint).await?;
-            readers.spawn(read(caller.ask(&load::CHAT).await?, Arc::clone(&bytes)));
-        }
+            caller.ask(&load::CHAT).await
+        };
+        let bodies = try_join_all((0..count).map(open)).await?;
+        let readers = bodies
+            .into_iter()
+            .map(|body| read(body, Arc::clone(&bytes)))
+            .collect();
         tokio::time::sleep(STREAM_WARM_UP).await;
         Ok(Self { bytes, readers })
     }
