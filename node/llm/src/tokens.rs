@@ -210,11 +210,6 @@ impl TokenReader {
         self.is_readable
     }
 
-    /// Whether the response is a stream of events.
-    pub fn is_stream(&self) -> bool {
-        self.is_stream
-    }
-
     /// Reads the next part of the body.
     pub fn observe(&mut self, mut data: &[u8]) {
         while self.is_readable && !data.is_empty() {

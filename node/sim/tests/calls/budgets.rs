@@ -265,15 +265,11 @@ fn c_usr_4_request_is_estimated_once_for_any_size_and_response() {
         let _server = Llm::attach(&fixture, &llm, "gpu", &["m"]).await;
         limit(&fixture, "llm", &["--user-tokens", "1M/day"]).await;
         let mut before = 0;
-        for (kind, spaces) in [
-            ("application/json", 0),
-            ("text/event-stream", 0),
-            ("audio/wav", 0),
-            ("application/json", 900),
-        ] {
+        // Spaces cost nothing. The server returns those in `reports`.
+        for (spaces, response_bytes) in [(0, 0), (0, 300_000), (900, 0)] {
             let content = format!("word {}", " ".repeat(spaces)).repeat(5_000);
-            let body = json!({"model": "m", "messages": [{"role": "user", "content": content}]});
-            let reply = send(&fixture, 0, &llm, &[("accept", kind)], &body).await;
+            let body = json!({"model": "m", "messages": [{"role": "user", "content": content}], "reports": " ".repeat(response_bytes)});
+            let reply = send(&fixture, 0, &llm, &[], &body).await;
             assert_eq!(reply.await.status, 200);
             let usage = fixture.admin(&["usage"]).await;
             let total = usage["rows"][0]["estimated_tokens"]
@@ -282,7 +278,7 @@ fn c_usr_4_request_is_estimated_once_for_any_size_and_response() {
             let tokens = total - std::mem::replace(&mut before, total);
             assert!(
                 (5_000..5_020).contains(&tokens),
-                "{kind}, {spaces}: {tokens}"
+                "{spaces}, {response_bytes}: {tokens}"
             );
         }
     });

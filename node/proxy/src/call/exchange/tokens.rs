@@ -13,7 +13,7 @@ impl Exchange {
     }
 
     /// Frees the request's replay buffer when a response with this declared length begins. A metered request stays until the end of
-    /// a short response, whose counts make its estimate unnecessary. A stream would hold that memory for too long.
+    /// a short response, whose counts make its estimate unnecessary. Any other response could hold that memory for too long.
     pub(super) fn release_request(&mut self, length: Option<usize>) {
         let Some(up) = &mut self.up else {
             return;
@@ -21,9 +21,7 @@ impl Exchange {
         if self.attempt.has_error_status {
             up.estimator = None;
         }
-        let reader = self.down.as_ref().and_then(|down| down.tokens.as_ref());
-        let is_short = reader.is_some_and(|reader| reader.is_readable() && !reader.is_stream())
-            && length.is_none_or(|length| length <= STREAM_WINDOW as usize);
+        let is_short = length.is_some_and(|length| length <= STREAM_WINDOW as usize);
         if up.estimator.is_none() || !up.is_done() || !is_short {
             up.drop_replay();
         }

@@ -140,9 +140,6 @@ impl Server {
         if let Some(id) = parts.headers.get("x-own-id") {
             response = response.header("x-request-id", id);
         }
-        if let Some(kind) = parts.headers.get("accept") {
-            response = response.header("content-type", kind);
-        }
         value["worker"] = self.name.into();
         Ok(response.body(value.to_string().into()).expect("a response"))
     }
