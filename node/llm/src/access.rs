@@ -150,6 +150,17 @@ mod tests {
         check(&requests, false);
     }
 
+    /// Two servers may use one path for different purposes.
+    #[test]
+    fn c_tok_5_no_row_opens_a_management_route() {
+        for row in TABLE.iter().filter(|row| row.access != Access::Everyone) {
+            for method in [Method::GET, Method::POST, Method::DELETE] {
+                let is_opened = open_row(&method, row.path).is_some();
+                assert!(!(is_opened && row.methods.include(&method)), "{row:?}");
+            }
+        }
+    }
+
     #[test]
     fn c_tok_5_inference_routes_are_open() {
         let requests = [
@@ -159,6 +170,9 @@ mod tests {
             "POST /llm/v1/chat/completions",
             "POST /llm/v1/messages/count_tokens",
             "POST /invocations",
+            "POST /embed",
+            "POST /v3/chat/completions",
+            "GET /v1/health/ready",
             "POST /api/v0/chat/completions",
             "GET /api/v0/models/qwen",
             "POST /v1/responses/load/cancel",

@@ -5,9 +5,10 @@ use crate::call::stop::{CallError, Reason};
 use http::header::CONTENT_LENGTH;
 use http::{Method, request};
 use pontoon_auth::Caller;
-use pontoon_llm::{is_normal_target, loads_model};
+use pontoon_llm::{Route, is_normal_target, loads_model};
 use pontoon_net::text::shell_word;
 use pontoon_proto::fault::Fault;
+use pontoon_proto::head::Dialect;
 use pontoon_proto::id::TenantId;
 use pontoon_raft::catalog::{INFERENCE, rule_covers, validate_rules};
 use pontoon_scheduler::SessionService;
@@ -50,11 +51,7 @@ pub(super) fn on_openai<J: SessionService>(
     owner: TenantId,
 ) -> Result<bool, CallError> {
     let is_own_key = caller.tenant == owner && caller.key().is_some();
-    let has_exact_rule = || {
-        let rule = exact_rule(call.parts);
-        is_own_key && rule.is_some_and(|rule| caller.rules().contains(&rule))
-    };
-    if is_open(call) || has_exact_rule() {
+    if is_open(call) || is_own_key && opens(caller.rules(), call.parts) {
         Ok(false)
     } else if caller.manages(owner) {
         Ok(true)
@@ -67,12 +64,25 @@ fn is_open<J: SessionService>(call: &Call<'_, J>) -> bool {
     call.is_absorbed() || call.route.is_open(call.upgrade().is_some())
 }
 
-/// The rule without `*` that opens a request's route, if there can be one.
+/// Whether one of these rules opens a request's route (C-TOK-5d).
+fn opens(rules: &[String], request: &request::Parts) -> bool {
+    let is_management = || Route::of(request, Dialect::Plain).is_management();
+    let opens = |rule: &String| {
+        rule_covers(rule, method(request), request.uri.path())
+            && (!rule.contains('*') || has_only_inner_wildcards(rule) && !is_management())
+    };
+    rules.iter().any(opens) && is_normal_target(&request.uri) && !loads_model(&request.uri)
+}
+
+/// Such a wildcard stands for an id. One at either end would also cover routes that the rule's author doesn't know.
+fn has_only_inner_wildcards(rule: &str) -> bool {
+    !rule.starts_with('*') && !rule.contains(" /*") && !rule.trim_end_matches('/').ends_with('*')
+}
+
+/// The rule that opens only this request's path, if there can be one.
 fn exact_rule(request: &request::Parts) -> Option<String> {
     let rules = [format!("{} {}", method(request), request.uri.path())];
-    let is_valid = is_normal_target(&request.uri)
-        && !loads_model(&request.uri)
-        && validate_rules(&rules).is_ok();
+    let is_valid = validate_rules(&rules).is_ok() && opens(&rules, request);
     let [rule] = rules;
     (is_valid && !rule.contains('*')).then_some(rule)
 }
@@ -140,6 +150,29 @@ mod tests {
         let request = http::Request::post(path);
         let (parts, ()) = request.body(()).unwrap().into_parts();
         check(&["POST /v1/chat/*".to_owned()], &parts, false).is_ok()
+    }
+
+    #[test]
+    fn c_tok_5d_rule_opens_a_route_if_its_wildcards_stand_for_ids() {
+        for (rule, target, expected) in [
+            ("POST /v1/ocr", "/v1/ocr", true),
+            ("POST /v1/stores/*/search", "/v1/stores/a/search", true),
+            ("POST /v1/stores/*/search", "/v1/stores/a/b/search", false),
+            ("POST /v1/stores/*/search", "/v1/stores/../search", false),
+            ("POST /v1/stores/*/search", "/v1/stores/a%2Fb/search", false),
+            ("POST /v1/ocr", "/v1/ocr?autoload=1", false),
+            ("POST /api/pull", "/api/pull", true),
+            ("POST /api/*/load", "/api/user/load", false),
+            ("POST /v1/*/", "/v1/ocr/", false),
+            ("POST /api/*", "/api/pull", false),
+            ("POST /api/p*", "/api/pull", false),
+            ("POST /*/generate", "/key/generate", false),
+            ("* /props", "/props", false),
+        ] {
+            let (parts, ()) = http::Request::post(target).body(()).unwrap().into_parts();
+            let is_opened = opens(&[rule.to_owned()], &parts);
+            assert_eq!(is_opened, expected, "{rule} {target}");
+        }
     }
 
     /// Proves C-KEY-8d.
