@@ -78,7 +78,7 @@ fn o_rld_2_old_settings_serve_again_if_the_successor_fails_to_start() {
     let moved = node.settings.clone().with("listen.client", &*new_port);
     let error = cli::fail(1, &mut node.reload_with(&moved));
     assert!(
-        error.contains("join token") && error.contains("The old binary serves again"),
+        error.contains("join token") && error.contains("before the reload serves again"),
         "{error}"
     );
     assert!(TcpStream::connect(&new_port).is_err());

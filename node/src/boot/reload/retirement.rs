@@ -141,7 +141,8 @@ impl Retiring {
                 }
                 (true, Some(failure)) => Reply {
                     text: format!(
-                        "{}\nThe old binary serves again, with the old settings.",
+                        "{}\nThe binary from before the reload serves again, with its settings. A restart would use the \
+                         installed files, so first correct them, or install that binary again.",
                         failure.text
                     ),
                     ..failure
