@@ -1,7 +1,7 @@
 //! Health checks of the worker (contract K-HLT-1).
 //!
 //! A busy worker may not respond to its health check for minutes, so it counts as dead only if its port refuses
-//! connections, it exits, it stays unresponsive for `--dead-after`, or its [`Identity`] shows a restart.
+//! connections, it exits, it stays unresponsive for `--dead-after`, or its [identity](super::identity) shows a restart.
 //!
 //! A check on another port, including the one of `--grpc-worker`, only decides whether the worker accepts work.
 //! Liveness is always determined on its main port.

@@ -1,8 +1,8 @@
 //! The access log: writes one event per call, and updates the call counters. Calls that reached no session are logged
 //! up to a limit (see `log_limiter`).
 //!
-//! An entry ends in one [`Finished`], which [`count`] adds to the counters, the traffic, the usage and the recent calls, and [`line`](mod@line)
-//! to the log. [`span`] completes its trace.
+//! An entry ends in one [`pontoon_health::Finished`], which [`count`] adds to the counters, the traffic, the usage and the recent
+//! calls, and [`line`](mod@line) to the log. [`span`] completes its trace.
 //!
 //! It contains no secrets: no headers except ids, no query string, and no error text written by a peer.
 
