@@ -3,12 +3,11 @@
 use crate::call::Call;
 use crate::call::stop::{CallError, Reason};
 use http::header::CONTENT_LENGTH;
-use http::{Method, request};
+use http::{Method, Uri, request};
 use pontoon_auth::Caller;
 use pontoon_llm::{Route, is_normal_target, loads_model};
 use pontoon_net::text::shell_word;
 use pontoon_proto::fault::Fault;
-use pontoon_proto::head::Dialect;
 use pontoon_proto::id::TenantId;
 use pontoon_raft::catalog::{INFERENCE, rule_covers, validate_rules};
 use pontoon_scheduler::SessionService;
@@ -51,7 +50,7 @@ pub(super) fn on_openai<J: SessionService>(
     owner: TenantId,
 ) -> Result<bool, CallError> {
     let is_own_key = caller.tenant == owner && caller.key().is_some();
-    if is_open(call) || is_own_key && opens(caller.rules(), call.parts) {
+    if is_open(call) || is_own_key && opens(caller.rules(), call.parts, call.route) {
         Ok(false)
     } else if caller.manages(owner) {
         Ok(true)
@@ -65,13 +64,16 @@ fn is_open<J: SessionService>(call: &Call<'_, J>) -> bool {
 }
 
 /// Whether one of these rules opens a request's route (C-TOK-5d).
-fn opens(rules: &[String], request: &request::Parts) -> bool {
-    let is_management = || Route::of(request, Dialect::Plain).is_management();
+fn opens(rules: &[String], request: &request::Parts, route: Route<'_>) -> bool {
     let opens = |rule: &String| {
         rule_covers(rule, method(request), request.uri.path())
-            && (!rule.contains('*') || has_only_inner_wildcards(rule) && !is_management())
+            && (!rule.contains('*') || has_only_inner_wildcards(rule) && !route.is_management())
     };
-    rules.iter().any(opens) && is_normal_target(&request.uri) && !loads_model(&request.uri)
+    rules.iter().any(opens) && can_be_opened(&request.uri)
+}
+
+fn can_be_opened(target: &Uri) -> bool {
+    is_normal_target(target) && !loads_model(target)
 }
 
 /// Such a wildcard stands for an id. One at either end would also cover routes that the rule's author doesn't know.
@@ -82,7 +84,7 @@ fn has_only_inner_wildcards(rule: &str) -> bool {
 /// The rule that opens only this request's path, if there can be one.
 fn exact_rule(request: &request::Parts) -> Option<String> {
     let rules = [format!("{} {}", method(request), request.uri.path())];
-    let is_valid = validate_rules(&rules).is_ok() && opens(&rules, request);
+    let is_valid = validate_rules(&rules).is_ok() && can_be_opened(&request.uri);
     let [rule] = rules;
     (is_valid && !rule.contains('*')).then_some(rule)
 }
@@ -145,6 +147,7 @@ fn only_opens(request: &request::Parts) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pontoon_proto::head::Dialect;
 
     fn is_allowed(path: &str) -> bool {
         let request = http::Request::post(path);
@@ -170,7 +173,11 @@ mod tests {
             ("* /props", "/props", false),
         ] {
             let (parts, ()) = http::Request::post(target).body(()).unwrap().into_parts();
-            let is_opened = opens(&[rule.to_owned()], &parts);
+            let is_opened = opens(
+                &[rule.to_owned()],
+                &parts,
+                Route::of(&parts, Dialect::Plain),
+            );
             assert_eq!(is_opened, expected, "{rule} {target}");
         }
     }
