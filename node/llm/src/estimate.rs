@@ -217,7 +217,7 @@ impl Estimator {
                     if self.is_response && self.is_text {
                         self.text.extend_start(plain);
                     }
-                    if !self.is_response || self.is_text {
+                    if self.counts_string() {
                         self.text.weight.add(plain);
                     }
                 }
@@ -226,12 +226,17 @@ impl Estimator {
         data.len() - rest.len()
     }
 
+    /// Every string of a request counts, but only the generated text of a response.
+    fn counts_string(&self) -> bool {
+        !self.is_response || self.is_text
+    }
+
     fn add_character(&mut self, character: u16) {
         if self.is_response {
             self.text.extend_start(&character.to_le_bytes());
         }
         self.text.end = self.text.end << 8 | u64::from(character.min(0xff));
-        if !self.is_response || self.is_text {
+        if self.counts_string() {
             self.text.weight.add_character(character);
         }
     }
