@@ -324,7 +324,7 @@ pub enum NodeVerb {
     },
     /// Makes this machine's node use the installed binary and its current configuration, without ending a stream.
     ///
-    /// The old process keeps its connections until they close. If the new one fails, the old binary serves on with the old settings.
+    /// The old process keeps its connections until they close. If the new one fails, the binary from before the reload serves on with its settings.
     /// Example: pontoon node reload --deadline 10m
     #[cfg(unix)]
     Reload {

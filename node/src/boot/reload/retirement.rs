@@ -94,7 +94,7 @@ impl Retiring {
             .err();
         if let Some(failure) = &failure {
             tracing::warn!(
-                "reload: {}; starting the old binary with the old settings",
+                "reload: {}; starting the binary from before the reload, with its settings",
                 failure.text
             );
             let fallback = async {
@@ -109,7 +109,7 @@ impl Retiring {
                 Ok(fallback) => fallback,
                 Err(again) => {
                     let text = format!(
-                        "{}\nThe old binary has failed to start too, so the node exits: {}",
+                        "{}\nThe binary from before the reload has failed to start too, so the node exits: {}",
                         failure.text, again.text
                     );
                     respond(Reply::new(Outcome::Failed, &text)).await;
