@@ -508,7 +508,7 @@ fn apply(
                     .plan()
                     .is_none_or(|(old, _)| token(&old) == token(&plan))
             {
-                "Restarting the sidecar, once its calls have ended."
+                "Restarting the sidecar. Its calls get up to --drain-timeout to end."
             } else if options.save.is_some() {
                 "Restarting the sidecar. Its sessions are saved, and their users move to other workers."
             } else if findings.keeps_sessions && is_unchanged {
