@@ -10,9 +10,11 @@ use std::io::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
-/// The time until the directory has registered a resume, in microseconds. It includes an election.
-const REGISTERED_WITHIN: u64 = 2_000_000;
+/// The time after which a resume is registered, including an election between regions. Before that, a session whose reservation had
+/// expired may still be preempted (C-RSM-6).
+pub const REGISTERED_WITHIN: Duration = Duration::from_secs(4);
 
 /// Number of messages in one stream.
 pub const STREAM_MESSAGES: usize = 5;
@@ -291,8 +293,10 @@ impl History {
         let mut heard: Vec<u64> = ops.filter(|op| op.ok()).map(|op| op.end).collect();
         heard.sort_unstable();
         let last = *heard.last()?;
-        let is_unregistered =
-            |pair: &[u64]| pair[1] - pair[0] > self.window && last - pair[1] < REGISTERED_WITHIN;
+        let is_unregistered = |pair: &[u64]| {
+            pair[1] - pair[0] > self.window
+                && Duration::from_micros(last - pair[1]) < REGISTERED_WITHIN
+        };
         Some(if heard.windows(2).any(is_unregistered) {
             last
         } else {

@@ -1,8 +1,8 @@
 //! Checks the records of a run: each end of a session has a valid reason, and no open waits needlessly. Pure.
 
-use super::person::REGISTERED_WITHIN;
 use super::plan::{Plan, RESTART_TIME};
 use super::records::{NEVER, Open, Records, Reservation, SleepingStream, Stay, Visit};
+use crate::history::REGISTERED_WITHIN;
 use pontoon_sim::{millis, secs};
 use std::collections::BTreeMap;
 use std::ops::Range;

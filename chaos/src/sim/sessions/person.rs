@@ -3,6 +3,7 @@
 use super::plan::{Habit, IDLE, Person, WINDOW, Way};
 use super::records::{NEVER, Open, Reservation, SleepingStream, Visit};
 use super::{LOAD_FOR, Scenario};
+use crate::history::REGISTERED_WITHIN;
 use crate::sim::random::Random;
 use pontoon_proto::head::{self, ABSORB, REQUEST_ID, SESSION_NAME};
 use pontoon_sim::{Call, Client, Connect, Connection, ECHO, Response, WebSocket, millis, secs};
@@ -16,9 +17,6 @@ const CALL_TIMEOUT: Duration = secs(30);
 
 /// Longer than the delay of TCP's next retransmission after a sleep.
 const WAKE_TIMEOUT: Duration = secs(60);
-
-/// The time after which a resume is registered. Before that, a session whose reservation had expired may still be preempted (C-RSM-6).
-pub(super) const REGISTERED_WITHIN: Duration = secs(4);
 
 #[derive(Clone, Copy)]
 enum Action {
