@@ -38,14 +38,15 @@ def stream_until(stop: Path) -> list[bool]:
     """Whether each stream was complete."""
     from openai import OpenAI  # type: ignore[import-not-found]
 
-    completions, results = OpenAI().chat.completions, list[bool]()
+    # A retry would hide the error: it begins with `time.sleep`, which fails under libfaketime 0.9.10.
+    completions, results = OpenAI(max_retries=0).chat.completions, list[bool]()
     deadline = time.monotonic() + CLIENT_SECONDS_MAX
     while not results or not (stop.exists() or time.monotonic() > deadline):
         try:
             parts = completions.create(model="llm", messages=[{"role": "user", "content": "Hi"}], stream=True)
             results.append("".join(part.choices[0].delta.content or "" for part in parts) == "x" * TOKENS)
         except Exception as error:  # noqa: BLE001 - the HTTP library's errors pass through a stream unwrapped
-            print(f"a call failed: {error!r}", flush=True)
+            print(f"a call failed: {error!r}, caused by {error.__cause__!r}", flush=True)
             results.append(False)
     return results
 
