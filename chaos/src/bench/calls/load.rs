@@ -5,6 +5,7 @@ use crate::error::Error;
 use crate::net::{self, local};
 use crate::part::{CALLS, FAR_WINDOW};
 use bytes::Bytes;
+use futures::future::try_join_all;
 use futures::stream;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body_util::combinators::BoxBody;
@@ -28,6 +29,10 @@ type Body = BoxBody<Bytes, !>;
 
 /// Length of the warm-up before each measurement.
 pub(super) const WARM: Duration = Duration::from_millis(300);
+
+/// Number of streams that [`open_streams`] opens concurrently. rathole dials a connection for each, and its listener has a
+/// backlog of 128. If that overflows, rathole loses connections, and nginx responds with 504.
+const OPENING_MAX: u32 = 100;
 
 /// The port to call, the headers of each call, and the settings of connections.
 #[derive(Clone, Debug, Default)]
@@ -470,6 +475,22 @@ pub(in crate::bench) async fn open_loop(
     }
     took.sort_unstable();
     Ok(took)
+}
+
+/// Opens `count` streams, in batches of [`OPENING_MAX`].
+pub(in crate::bench) async fn open_streams<T, F>(
+    count: u32,
+    open: impl Fn(u32) -> F,
+) -> Result<Vec<T>, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    let mut streams = Vec::new();
+    for first in (0..count).step_by(OPENING_MAX as usize) {
+        let batch = first..count.min(first + OPENING_MAX);
+        streams.extend(try_join_all(batch.map(&open)).await?);
+    }
+    Ok(streams)
 }
 
 /// Creates a gRPC message of this size.

@@ -2,10 +2,9 @@
 
 use super::worker::SINK;
 use crate::bench::calls::http1_client::Caller;
-use crate::bench::calls::load::Endpoint;
+use crate::bench::calls::load::{self, Endpoint};
 use crate::error::Error;
 use crate::part::TOKENS;
-use futures::future::try_join_all;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use std::time::Duration;
@@ -28,12 +27,12 @@ impl AudioStreams {
             path: http::Uri::from_static("/v1/realtime?model=demo"),
             ..endpoint.clone()
         };
-        let open = async |_| {
+        let open = |_| async {
             let mut caller = Caller::connect(&endpoint).await?;
             caller.set_header(TOKENS, Some(SINK));
             caller.upgrade().await
         };
-        Ok(Self(try_join_all((0..count).map(open)).await?))
+        Ok(Self(load::open_streams(count, open).await?))
     }
 
     /// Sends audio of this duration on each stream, and returns the number of messages.

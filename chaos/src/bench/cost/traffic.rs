@@ -239,11 +239,11 @@ impl EventStreams {
             .headers
             .insert(TOKENS, HeaderValue::from_static(timing));
         let bytes = Arc::new(AtomicUsize::new(0));
-        let open = async |_| {
+        let open = |_| async {
             let mut caller = http1_client::Caller::connect(&endpoint).await?;
             caller.ask(&load::CHAT).await
         };
-        let bodies = try_join_all((0..count).map(open)).await?;
+        let bodies = load::open_streams(count, open).await?;
         let readers = bodies
             .into_iter()
             .map(|body| read(body, Arc::clone(&bytes)))
