@@ -4,7 +4,7 @@ use super::Row;
 use std::fmt::Write as _;
 
 const BAR: usize = 18;
-const LEFT: f64 = 200.0;
+const LEFT: f64 = 240.0;
 
 /// The length of the best peer's bar.
 const UNIT: f64 = 180.0;
@@ -45,7 +45,7 @@ pub(super) fn svg(rows: &[Row]) -> String {
         y += BAR / 2;
     }
     format!(
-        r##"<svg xmlns="http://www.w3.org/2000/svg" width="700" height="{y}" font-family="sans-serif" font-size="12">
+        r##"<svg xmlns="http://www.w3.org/2000/svg" width="740" height="{y}" font-family="sans-serif" font-size="12">
 <rect width="100%" height="100%" fill="#fff"/>
 <text x="10" y="20" font-size="14">Mean call time relative to the best peer, on simulated GPUs (lower is better)</text>
 {bars}</svg>
