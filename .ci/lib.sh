@@ -12,6 +12,7 @@ clients=(
     "chromium chromium" "haproxy haproxy" "h2load nghttp2-client" "curl curl"
     "node nodejs" "npm npm" "dig bind9-dnsutils" "kdig knot-dnsutils" "nft nftables" "ip iproute2" "nginx nginx-light" "tinyproxy tinyproxy"
     "prometheus prometheus" "promtool prometheus" "make make" "pebble pebble" "certutil libnss3-tools" "faketime faketime"
+    "patch patch"
 )
 # The tools of terraform/check. terraform itself is optional.
 terraform_tools=("jq jq" "openssl openssl" "shellcheck shellcheck" "systemd-analyze systemd" "/sbin/mkfs.ext4 e2fsprogs")
