@@ -391,7 +391,11 @@ impl Run {
     ) {
         let consensus = &self.links.consensus;
         let key = key_of(group);
-        let isolated = isolation.map(|isolation| (isolation, group.status().term));
+        let isolated = isolation.and_then(|isolation| {
+            let status = group.status();
+            // A sole voter is its own quorum, so it elects itself after a restart.
+            (status.voters != [node_id(node)]).then_some((isolation, status.term))
+        });
         consensus.check_term(node_id(node), key, isolated);
         if let Some(found) = group.divergence() {
             let reason = format_args!("{} differs at n{}: {found:?}", group.id(), node + 1);

@@ -235,9 +235,8 @@ impl Replicas {
     fn check_sessions(&self, generation: u64, index: u64, directory: &Directory) {
         let state = &mut *self.state.lock();
         let region = Some(directory.region());
-        if state.is_abandoned(region, generation) {
-            return;
-        }
+        // Its sessions are still recorded. Otherwise, one that the recovery keeps would count as opened after it.
+        let is_abandoned = state.is_abandoned(region, generation);
         for session in directory.sessions().chain(directory.dormant_sessions()) {
             let id = session.id;
             let binding = session.binding();
@@ -250,7 +249,7 @@ impl Replicas {
                     end: None,
                 }
             });
-            if known.generation != generation {
+            if is_abandoned || known.generation != generation {
                 continue;
             }
             if let Some(end) = known.end.filter(|end| end.index <= index) {
@@ -265,6 +264,9 @@ impl Replicas {
                 let reason = format!("{id} is bound to {:?} and to {binding:?}", known.binding);
                 self.world.fail("bound-once", reason);
             }
+        }
+        if is_abandoned {
+            return;
         }
         state.live.retain(|id| {
             let is_due =
@@ -386,6 +388,19 @@ mod tests {
                 for (index, state) in (1..).zip(states) {
                     replicas.check_sessions(1, index, state);
                 }
+            });
+            assert_eq!(failed.as_deref(), check);
+        }
+    }
+
+    #[test]
+    fn only_sessions_opened_after_a_recovery_are_checked() {
+        for (first_generation, check) in [(1, None), (2, Some("lost"))] {
+            let failed = failed_check_of(|replicas| {
+                replicas.abandon(REGION, 1);
+                replicas.check_sessions(first_generation, 1, &bound_to(1));
+                replicas.check_sessions(2, 2, &bound_to(1));
+                replicas.check_sessions(2, 3, &Directory::new(REGION));
             });
             assert_eq!(failed.as_deref(), check);
         }
