@@ -62,7 +62,7 @@ def unsupported_commands_say_what_to_do(lab: Lab) -> None:
         ("init --host gw.example.com --start", "WSL"),
         ("dev", "WSL"),
         ("sidecar --worker 127.0.0.1:1 -- ollama serve", "start the server yourself"),
-        ("sidecar --install --worker 127.0.0.1:1 --canary true", "--canary are not supported"),
+        ("sidecar --install --worker 127.0.0.1:1 --canary true", "--canary and --save are not supported"),
         ("sidecar --install --worker 127.0.0.1:1 --user ada", "its own account"),
         ("sidecar --worker unix:/socket", "HOST:PORT"),
         ("sidecar --install", "no service is installed"),
