@@ -36,7 +36,7 @@ class Quantity:
     costs: dict[str, int] = field(default_factory=dict)
 
 
-MEMORY = Quantity("memory MB", MB, 8 * MB, {"keys": 600, "workers": 400, "sessions": 500})
+MEMORY = Quantity("memory MB", MB, 8 * MB, {"keys": 600, "workers": 400, "sessions": 800})
 # Both logs share sled's file, which grows by about 20 MB after the warm-up. Without purging, it would grow by 30 MB in each round.
 DISK = Quantity("disk MB", MB, 32 * MB, {"keys": 400})
 SERIES = Quantity("series", 1, 20, {"functions": 2})

@@ -17,6 +17,9 @@ HOST = "127.0.0.1"
 NODES = {"node-1": HOST, "node-2": "127.0.0.2", "node-3": "127.0.0.3"}
 PORTS = ["client", "worker", "peer", "admin", "ops", "plaintext"]
 
+# By default, jemalloc keeps freed pages for 10 s, so a round's peak would depend on the machine's speed.
+ALLOCATOR = {"_RJEM_MALLOC_CONF": "dirty_decay_ms:0,muzzy_decay_ms:0"}
+
 
 def free_ports(count: int) -> list[int]:
     with contextlib.ExitStack() as stack:
@@ -49,7 +52,7 @@ class Node:
         settings = [f"data_dir={self.data}", f"listen.client={self.host}:{ports['plaintext']}"]
         # With the defaults, each call would log a line, and a busy machine would cause elections.
         settings += ["log.filter=warn", "cluster.timing=wan"]
-        self.process = self.spawn(["node", f"--config={config}", *(f"--set={setting}" for setting in settings)], "node.log")
+        self.process = self.spawn(["node", f"--config={config}", *(f"--set={setting}" for setting in settings)], "node.log", ALLOCATOR)
 
     def spawn(self, arguments: list[str], log: str, variables: dict[str, str] | None = None) -> subprocess.Popen[bytes]:
         command = [str(self.binary), *arguments, "--exit-with-stdin"]
